@@ -11,10 +11,10 @@
 //!   writer that is still alive then repeats the invalidation.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::HashMap,
     sync::{
-        Arc, OnceLock, Weak,
-        atomic::{AtomicU64, AtomicUsize, Ordering},
+        Arc, Weak,
+        atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -28,18 +28,14 @@ use forebay_cluster::{
 };
 use forebay_meta::state::{FileKey, NodeId, NodeState};
 use forebay_proto::cluster::{Ring as Placement, Stripe};
-use forebay_vfs::{
-    FileAttributes, ObjectId, SourceError,
-    delegation::{DelegationHost, DelegationReturn},
-};
+use forebay_vfs::{FileAttributes, ObjectId, SourceError};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::{
     DRIFT_MS, Grant, GrantHolder, GrantRequest, Heartbeat, Owner, RingHistory, TICK_MS,
-    delegation_hint::WriteDelegationHint,
-    delegation_table::DelegationTable,
+    delegation::{Registry, RingTransition},
     messages::{FileRequest, Message, NameResolution, Response},
     mutation_groups::MutationGroups,
     remote_intent::{INTENT_TIMEOUT, RemoteIntent, RemoteIntentId},
@@ -113,14 +109,6 @@ pub(super) struct Inner {
     pub(super) remote_intents: HashMap<RemoteIntentId, RemoteIntent>,
 }
 
-/// A ring change.
-struct RingTransition {
-    previous: Option<Arc<Placement>>,
-    current: Arc<Placement>,
-    /// The boot epoch of each node at the time of the change.
-    boot_epochs: Vec<(NodeId, u32)>,
-}
-
 /// One node's coherence state.
 pub struct Coherence {
     pub(super) me: NodeId,
@@ -134,20 +122,10 @@ pub struct Coherence {
     caches: RwLock<HashMap<String, Weak<dyn ExportCache>>>,
     /// Number of invalidations received from file owners.
     invalidations: AtomicU64,
-    /// The delegation registry. Lock order: `inner` first, then this.
-    pub(super) delegations: Mutex<DelegationTable>,
-    /// Number of write delegations in `delegations`.
-    pub(super) write_delegations: Arc<AtomicUsize>,
-    pub(super) write_hint: WriteDelegationHint,
-    /// Returned delegations that the registry replicas have yet to be notified of.
-    pub(super) pending_returns: Mutex<Vec<DelegationReturn>>,
-    /// Nodes that run a release without the delegation registry.
-    pub(super) legacy_nodes: Mutex<BTreeSet<NodeId>>,
-    /// Nodes that recently failed without draining.
-    pub(super) failed_nodes: Mutex<Vec<(Instant, NodeId)>>,
+    /// The delegation registry. Lock order: `inner` first, then the registry's locks.
+    pub(super) registry: Registry,
     /// Permits for reports of source versions that are repeated in the background.
     pub(super) repeated_reports: Arc<tokio::sync::Semaphore>,
-    pub(super) host: OnceLock<Arc<dyn DelegationHost>>,
     pub(super) stop: CancellationToken,
 }
 
@@ -194,7 +172,6 @@ impl Coherence {
             view: None,
             remote_intents: HashMap::new(),
         };
-        let delegations = DelegationTable::new(first_number);
         Arc::new(Self {
             me,
             control,
@@ -204,14 +181,8 @@ impl Coherence {
             ring_epoch: watch::Sender::new(0),
             caches: RwLock::default(),
             invalidations: AtomicU64::new(0),
-            write_delegations: delegations.write_count(),
-            write_hint: WriteDelegationHint::default(),
-            delegations: Mutex::new(delegations),
-            pending_returns: Mutex::default(),
-            legacy_nodes: Mutex::default(),
-            failed_nodes: Mutex::default(),
+            registry: Registry::new(first_number),
             repeated_reports: Arc::new(tokio::sync::Semaphore::new(REPEATED_REPORTS_MAX)),
-            host: OnceLock::new(),
             stop: CancellationToken::new(),
         })
     }
@@ -417,8 +388,7 @@ impl Coherence {
         let mut inner = self.inner.write();
         let granted = inner.owner.grant(from, epoch, key, number, now);
         // Checked under `inner`, so that a concurrent registration of a write delegation sees this grant.
-        let is_write_delegated = self.write_delegations.load(Ordering::Acquire) > 0
-            && self.delegations.lock().write_delegations(key, None).next().is_some();
+        let is_write_delegated = self.registry.has_write_delegation(key, None);
         if is_write_delegated && matches!(granted, Grant::Believe { .. }) {
             inner.owner.grant_dropped(from, key, u64::MAX);
             return Grant::Once;
@@ -565,23 +535,8 @@ impl Coherence {
         self.changed.notify_waiters();
     }
 
-    /// Hands delegation records over to their new replicas after each ring change.
-    async fn run_handovers(self: Arc<Self>, mut transitions: mpsc::UnboundedReceiver<RingTransition>) {
-        let (mut last_boot, mut is_complete) = (BTreeMap::new(), true);
-        while let Some(RingTransition { previous, current, boot_epochs }) = transitions.recv().await {
-            // A restarted node has lost its records, even if no ring without it was ever seen.
-            let restarted =
-                boot_epochs.into_iter().filter(|(node, boot)| last_boot.insert(*node, *boot) != Some(*boot));
-            let restarted = restarted.map(|(node, _)| node).collect();
-            tokio::spawn(self.clone().refresh_write_hint());
-            is_complete = self.hand_over((previous.as_deref(), &current), &restarted, is_complete).await;
-            self.inner.write().owner.add_handovers(-1);
-            self.tick();
-        }
-    }
-
     fn publish_metrics(&self) {
-        metrics::gauge!("forebay_files_kept_by_clients").set(self.delegations.lock().len() as f64);
+        metrics::gauge!("forebay_files_kept_by_clients").set(self.registry.record_count() as f64);
         let inner = self.inner.read();
         metrics::gauge!("forebay_ring_epoch").set(inner.owner.epoch() as f64);
         metrics::gauge!("forebay_ring_settled").set(f64::from(u8::from(inner.owner.is_converged())));

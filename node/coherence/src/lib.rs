@@ -16,10 +16,7 @@
 
 pub mod coherence;
 mod compat;
-mod delegation_flush;
-mod delegation_hint;
-mod delegation_protocol;
-mod delegation_table;
+mod delegation;
 mod holder;
 pub mod intent;
 mod invalidation;

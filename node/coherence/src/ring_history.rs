@@ -13,7 +13,7 @@ use forebay_cluster::View;
 use forebay_meta::state::{FileKey, NodeId, NodeState, RingRecord};
 use forebay_proto::cluster::{Ring as Placement, RingEpoch, Stripe, Weight};
 
-use super::{GrantHolder, MutationId, Owner, Ownership, delegation_table::replicas};
+use super::{GrantHolder, MutationId, Owner, Ownership, delegation::replicas};
 
 /// Number of former rings whose stripe owners are still tried for data.
 const FORMER_MAX: usize = 8;

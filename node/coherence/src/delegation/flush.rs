@@ -1,7 +1,7 @@
 //! Flushes write delegations before another client accesses the file.
 //!
 //! A client with a write delegation may have dirty data that the source has not seen. Before serving the file, a node
-//! asks the file's registry replicas ([`super::delegation_table`]) to recall the delegation, and waits for its return.
+//! asks the file's registry replicas ([`super::table`]) to recall the delegation, and waits for its return.
 //!
 //! During a ring change the replicas of every ring since the last converged one are queried, oldest first. A replica
 //! hands its records over before dropping them, so this order misses a record only if all its replicas fail.
@@ -18,10 +18,10 @@ use forebay_vfs::delegation::DelegationRecord;
 use futures_util::future::join_all;
 
 use super::{
-    coherence::{Coherence, RETRY_DELAY, RPC_TIMEOUT},
-    delegation_protocol::{Message, PAGE_MAX, Response},
-    delegation_table::LAST_KEY,
+    messages::{Message, PAGE_MAX, Response},
+    table::LAST_KEY,
 };
+use crate::coherence::{Coherence, RETRY_DELAY, RPC_TIMEOUT};
 
 /// How long a call waits for a flush before its client has to retry.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(4);
@@ -34,38 +34,38 @@ type ReplicaSets = Vec<Vec<NodeId>>;
 impl Coherence {
     /// Notifies all other nodes that this node grants write delegations. Returns whether all have acknowledged.
     pub(super) async fn announce_write_delegations(&self) -> bool {
-        self.write_hint.mark_in_use();
-        let unnotified = self.write_hint.unnotified(self.live_peers()).into_iter();
+        self.registry.write_hint.mark_in_use();
+        let unnotified = self.registry.write_hint.unnotified(self.live_peers()).into_iter();
         let acks = join_all(unnotified.map(|node| async move {
             let is_acked = self.send(node, &Message::WriteDelegationsInUse, RPC_TIMEOUT).await == Ok(Response::Done);
             (node, is_acked)
         }));
         let (acked, unacked): (Vec<_>, Vec<_>) = acks.await.into_iter().partition(|(_, is_acked)| *is_acked);
-        self.write_hint.mark_notified(acked.into_iter().map(|(node, _)| node));
+        self.registry.write_hint.mark_notified(acked.into_iter().map(|(node, _)| node));
         unacked.is_empty()
     }
 
     /// Asks all other nodes whether write delegations are in use, unless that is already known.
-    pub(super) async fn refresh_write_hint(self: Arc<Self>) {
-        if !self.write_hint.may_be_in_use() || self.write_hint.is_in_use() {
+    pub(crate) async fn refresh_write_hint(self: Arc<Self>) {
+        if !self.registry.write_hint.may_be_in_use() || self.registry.write_hint.is_in_use() {
             return;
         }
         // This cursor is past the last record, so the replies carry only the flags.
         let message = Message::CatchUp { epoch: self.epoch(), after: Some((u64::MAX, LAST_KEY)) };
-        let others = self.live_peers().into_iter().filter(|node| !self.legacy_nodes.lock().contains(node));
+        let others = self.live_peers().into_iter().filter(|node| !self.registry.legacy_nodes.lock().contains(node));
         let replies = join_all(others.map(|node| self.send(node, &message, RPC_TIMEOUT))).await;
         let is_in_use =
             |reply: &Result<Response, CallError>| matches!(reply, Ok(Response::Records { write_hint: true, .. }));
         if replies.iter().any(is_in_use) {
-            self.write_hint.mark_in_use();
+            self.registry.write_hint.mark_in_use();
         } else if replies.iter().all(|reply| matches!(reply, Ok(Response::Records { .. }))) {
-            self.write_hint.mark_known();
+            self.registry.write_hint.mark_known();
         }
     }
 
     /// Recalls the write delegations of these files, except those of client `requester`. Returns the files not yet
     /// flushed.
-    pub(super) async fn request_flush(&self, files: &[FileKey], requester: Option<u64>) -> Vec<FileKey> {
+    async fn request_flush(&self, files: &[FileKey], requester: Option<u64>) -> Vec<FileKey> {
         let mut groups: BTreeMap<ReplicaSets, Vec<FileKey>> = BTreeMap::new();
         let mut unflushed = Vec::new();
         let epoch = {
@@ -153,7 +153,7 @@ impl Coherence {
         requester: Option<u64>,
     ) -> Option<Vec<FileKey>> {
         let delegations: Vec<DelegationRecord> = {
-            let table = self.delegations.lock();
+            let table = self.registry.table.lock();
             if table.is_unfetched() {
                 return None;
             }
@@ -163,7 +163,7 @@ impl Coherence {
             return None;
         }
         let requests = delegations.iter().map(|record| async move {
-            self.delegations.lock().start_cooldown(record.file, self.now());
+            self.registry.table.lock().start_cooldown(record.file, self.now());
             (!self.recall_at_home(self.home_node(record), record).await).then_some(record.file)
         });
         Some(join_all(requests).await.into_iter().flatten().collect())
@@ -172,7 +172,7 @@ impl Coherence {
     /// Waits until all clients except `requester` have flushed these files to the source. Returns `false` on timeout.
     pub(super) async fn wait_for_flush(&self, files: &[FileKey], requester: Option<u64>) -> bool {
         let (deadline, mut unflushed) = (Instant::now() + FLUSH_TIMEOUT, files.to_vec());
-        while self.write_hint.may_be_in_use() && !unflushed.is_empty() {
+        while self.registry.write_hint.may_be_in_use() && !unflushed.is_empty() {
             unflushed = self.request_flush(&unflushed, requester).await;
             if !unflushed.is_empty() {
                 if Instant::now() >= deadline || self.stop.is_cancelled() {
@@ -187,7 +187,7 @@ impl Coherence {
     /// Returns the files that a client other than `requester` may have, or recently had, a write delegation of.
     /// Attributes that were just fetched for them may be out of date.
     pub(super) async fn recently_written(&self, files: &[FileKey], requester: Option<u64>) -> Vec<FileKey> {
-        if !self.write_hint.may_be_in_use() {
+        if !self.registry.write_hint.may_be_in_use() {
             return Vec::new();
         }
         let mut by_owner: BTreeMap<NodeId, Vec<FileKey>> = BTreeMap::new();
@@ -231,7 +231,7 @@ impl Coherence {
         requester: Option<u64>,
     ) -> Option<Vec<FileKey>> {
         let written = {
-            let (now, table) = (self.now(), self.delegations.lock());
+            let (now, table) = (self.now(), self.registry.table.lock());
             files.iter().filter(|file| table.is_recently_written(**file, requester, now)).copied().collect()
         };
         (self.epoch() == epoch).then_some(written)

@@ -1,0 +1,147 @@
+//! The peer messages of the delegation registry. The order of variants and fields is part of the wire format.
+
+use forebay_meta::state::FileKey;
+use forebay_vfs::delegation::{DelegationRecord, DelegationReturn, RecallStatus};
+use serde::{Deserialize, Serialize};
+
+use super::table::Cursor;
+
+/// Maximum number of files or records in one message.
+pub(super) const PAGE_MAX: usize = 1_000;
+/// Maximum size of a record's opaque part, which gives the home node a filehandle and the user.
+const PAYLOAD_MAX: usize = 1_024;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Message {
+    /// Registers a delegation under the ring of `epoch`.
+    Register {
+        epoch: u64,
+        record: DelegationRecord,
+        /// The sender has dropped the file's grants from requests with a lower number than this.
+        dropped_before: u64,
+    },
+    /// Hands over records for which the receiver is a replica in the ring of `epoch`.
+    Replicate {
+        epoch: u64,
+        records: Vec<DelegationRecord>,
+    },
+    Returned(Vec<DelegationReturn>),
+    /// Recalls a delegation from a client of the receiver.
+    Recall(DelegationRecord),
+    /// Asks the receiver, which is mutating the file, whether it has dealt with its own client's delegation.
+    ConfirmRecall(DelegationRecord),
+    /// Requests the records of a client that the sender is adopting.
+    Claim {
+        client: u64,
+        after: Option<FileKey>,
+    },
+    /// Requests the records for which the newly started sender is a replica in the ring of `epoch`.
+    CatchUp {
+        epoch: u64,
+        after: Cursor,
+    },
+    /// Recalls all delegations of a file before a lock, and starts a cooldown.
+    RecallAll {
+        epoch: u64,
+        file: FileKey,
+    },
+    /// Announces that the sender grants write delegations from now on.
+    WriteDelegationsInUse,
+    /// Flushes the write delegations of these files, except those of client `requester`, that the receiver has recorded
+    /// under the ring of `epoch` or an earlier one.
+    Flush {
+        epoch: u64,
+        files: Vec<FileKey>,
+        requester: Option<u64>,
+    },
+    /// Asks the file owner which of these files have, or recently had, a write delegation of a client other than
+    /// `requester`.
+    RecentlyWritten {
+        epoch: u64,
+        files: Vec<FileKey>,
+        requester: Option<u64>,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Response {
+    Done,
+    /// The request cannot be completed now.
+    Refused,
+    /// The client is not at this node.
+    ClientAbsent,
+    Records {
+        records: Vec<DelegationRecord>,
+        /// The responder has lost no records.
+        is_complete: bool,
+        /// Write delegations are or were in use.
+        write_hint: bool,
+        /// The highest delegation number that the responder has seen. A return by the client may still be in flight.
+        number: u64,
+    },
+    /// A subset of the files in the request.
+    Files(Vec<FileKey>),
+    /// The delegation is registered, and the file has been unchanged for at least this many milliseconds.
+    Registered(u64),
+}
+
+impl Response {
+    pub(super) fn done(is_done: bool) -> Self {
+        if is_done { Self::Done } else { Self::Refused }
+    }
+
+    pub(super) fn from_status(status: RecallStatus) -> Self {
+        match status {
+            RecallStatus::Returned => Self::Done,
+            RecallStatus::Asked => Self::Refused,
+            RecallStatus::NotHere => Self::ClientAbsent,
+        }
+    }
+
+    pub(super) fn into_status(self) -> RecallStatus {
+        match self {
+            Self::Done => RecallStatus::Returned,
+            Self::Refused => RecallStatus::Asked,
+            _ => RecallStatus::NotHere,
+        }
+    }
+}
+
+impl Message {
+    pub(super) fn is_in_bounds(&self) -> bool {
+        match self {
+            Message::Replicate { records, .. } => {
+                records.len() <= PAGE_MAX && records.iter().all(|record| record.what.len() <= PAYLOAD_MAX)
+            }
+            Message::Register { record, .. } | Message::Recall(record) | Message::ConfirmRecall(record) => {
+                record.what.len() <= PAYLOAD_MAX
+            }
+            Message::Flush { files, .. } | Message::RecentlyWritten { files, .. } => files.len() <= PAGE_MAX,
+            Message::Returned(returns) => returns.len() <= PAGE_MAX,
+            _ => true,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use forebay_cluster::codec::encode;
+
+    use super::*;
+
+    /// Nodes of two releases exchange these responses during an upgrade.
+    #[test]
+    fn response_variant_numbers_are_stable() {
+        let records = Response::Records { records: Vec::new(), is_complete: true, write_hint: false, number: 0 };
+        let responses = [
+            Response::Done,
+            Response::Refused,
+            Response::ClientAbsent,
+            records,
+            Response::Files(Vec::new()),
+            Response::Registered(0),
+        ];
+        let at = encode(&()).len();
+        assert_eq!(responses.map(|response| encode(&response)[at]), [0, 1, 2, 3, 4, 5]);
+    }
+}
