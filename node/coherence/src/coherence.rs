@@ -570,7 +570,7 @@ impl Coherence {
             groups.mark_ready(mutation);
         }
         if has_changed {
-            owner.add_handovers(1);
+            owner.begin_handover();
         }
         let epoch = owner.epoch();
         inner.view = Some(view);

@@ -157,7 +157,7 @@ impl GrantHolder {
     #[doc(hidden)]
     #[deprecated(note = "use `generation`")]
     pub fn since(&self, now: u64) -> Option<(u64, u64)> {
-        self.generation(now)
+        self.generation(now).map(|generation| (generation.invalidations, generation.incarnations))
     }
 
     #[doc(hidden)]
@@ -255,9 +255,10 @@ impl Owner {
     }
 
     #[doc(hidden)]
-    #[deprecated(note = "use `add_handovers`")]
+    #[deprecated(note = "use `begin_handover` or `end_handover`")]
     pub fn hands_over(&mut self, delta: i32) {
-        self.add_handovers(delta);
+        (0..delta).for_each(|_| self.begin_handover());
+        (delta..0).for_each(|_| self.end_handover());
     }
 
     #[doc(hidden)]

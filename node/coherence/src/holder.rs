@@ -52,6 +52,16 @@ pub struct GrantRequest {
     invalidations: u64,
 }
 
+/// Counters that change whenever one of a holder's grants may have become invalid.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GrantGeneration {
+    /// Changes with each invalidation.
+    pub invalidations: u64,
+    /// Changes with each new incarnation of a peer lease.
+    pub incarnations: u64,
+}
+
 /// One node's state as a grant holder.
 #[derive(Clone, Debug)]
 pub struct GrantHolder {
@@ -147,12 +157,12 @@ impl GrantHolder {
         self.leases.get(&owner).is_some_and(|lease| now < lease.until)
     }
 
-    /// Returns two counters: one changes with each invalidation, the other with each new peer lease incarnation.
-    /// Returns `None` unless this node has a peer lease from every other member.
-    pub fn generation(&self, now: u64) -> Option<(u64, u64)> {
+    /// Returns the current generation, or `None` unless this node has a peer lease from every other member.
+    pub fn generation(&self, now: u64) -> Option<GrantGeneration> {
         let mut others = self.ring.as_ref()?.members.iter().filter(|node| **node != self.me);
         let incarnations = self.leases.values().fold(0_u64, |sum, lease| sum.wrapping_add(lease.incarnation));
-        others.all(|node| self.has_peer_lease(*node, now)).then_some((self.invalidations, incarnations))
+        let generation = GrantGeneration { invalidations: self.invalidations, incarnations };
+        others.all(|node| self.has_peer_lease(*node, now)).then_some(generation)
     }
 
     /// Begins an attribute request. Returns `None` while this node is mutating the file.

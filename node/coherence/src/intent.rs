@@ -201,7 +201,7 @@ impl Coherence {
         let (key, mut confirmed) = (request.key, Vec::new());
         // Recall delegations first: a client may have to open the file before it returns one, and readers need not be
         // blocked meanwhile.
-        if !self.recall_delegations((key, request.writer), &mut confirmed, deadline).await {
+        if !self.recall_delegations(key, request.writer, &mut confirmed, deadline).await {
             return Err(Refusal::Busy);
         }
         let (id, holders) = loop {
@@ -225,7 +225,7 @@ impl Coherence {
             self.invalidate_holders(key, mutation, nodes).await;
         }
         // A delegation may have been registered in between. The intent now prevents new ones.
-        if !self.recall_delegations((key, request.writer), &mut confirmed, deadline).await {
+        if !self.recall_delegations(key, request.writer, &mut confirmed, deadline).await {
             return Err(Refusal::Busy);
         }
         loop {

@@ -36,7 +36,7 @@ mod tests;
 #[doc(hidden)]
 pub use compat::root::*;
 pub use forebay_cluster::{DRIFT_MS, PEER_LEASE_MS};
-pub use holder::{GrantHolder, GrantRequest};
+pub use holder::{GrantGeneration, GrantHolder, GrantRequest};
 pub use invalidation::SourceVersion;
 pub use owner::{BeginOutcome, Grant, Heartbeat, HeartbeatReply, MutationId, Owner, Refusal};
 pub use ownership::{OwnerFn, Ownership};

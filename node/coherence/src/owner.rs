@@ -291,9 +291,14 @@ impl Owner {
         self.files.get(&file).is_some_and(|state| state.holders.iter().any(has_lease))
     }
 
-    /// Counts the start (1) or end (-1) of a handover of delegation records, for which the handoff waits.
-    pub fn add_handovers(&mut self, delta: i32) {
-        self.handovers = self.handovers.saturating_add_signed(delta);
+    /// Records the start of a handover of delegation records, for which the handoff waits.
+    pub fn begin_handover(&mut self) {
+        self.handovers = self.handovers.saturating_add(1);
+    }
+
+    /// Records the end of a handover of delegation records.
+    pub fn end_handover(&mut self) {
+        self.handovers = self.handovers.saturating_sub(1);
     }
 
     /// The mutation of a file that is in flight.

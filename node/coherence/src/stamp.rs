@@ -2,14 +2,13 @@
 //!
 //! Invariant: if two stamps are equal, this node received no invalidation between them and remained a file owner.
 
-use super::coherence::Coherence;
+use super::{GrantGeneration, coherence::Coherence};
 
 /// A stamp that changes whenever one of this node's grants may have become invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CoherenceStamp {
     epoch: u64,
-    invalidations: u64,
-    incarnations: u64,
+    grants: GrantGeneration,
 }
 
 impl Coherence {
@@ -20,7 +19,7 @@ impl Coherence {
     pub fn stamp(&self) -> Option<CoherenceStamp> {
         let now = self.now();
         let inner = self.inner.read();
-        let (invalidations, incarnations) = inner.holder.generation(now)?;
-        inner.owner.has_lease(now).then(|| CoherenceStamp { epoch: inner.owner.epoch(), invalidations, incarnations })
+        let grants = inner.holder.generation(now)?;
+        inner.owner.has_lease(now).then(|| CoherenceStamp { epoch: inner.owner.epoch(), grants })
     }
 }

@@ -19,7 +19,7 @@ use futures_util::future::join_all;
 
 use super::{
     messages::{Message, PAGE_MAX, Response},
-    table::LAST_KEY,
+    table::RecordKey,
 };
 use crate::coherence::{Coherence, RETRY_DELAY, RPC_TIMEOUT};
 
@@ -51,7 +51,7 @@ impl Coherence {
             return;
         }
         // This cursor is past the last record, so the replies carry only the flags.
-        let message = Message::CatchUp { epoch: self.epoch(), after: Some((u64::MAX, LAST_KEY)) };
+        let message = Message::CatchUp { epoch: self.epoch(), after: Some(RecordKey::LAST) };
         let others = self.live_peers().into_iter().filter(|node| !self.registry.legacy_nodes.lock().contains(node));
         let replies = join_all(others.map(|node| self.send(node, &message, RPC_TIMEOUT))).await;
         let is_in_use =

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use forebay_meta::state::{FileKey, NodeId, NodeState};
+use forebay_meta::state::{NodeId, NodeState};
 use forebay_proto::cluster::Ring as Placement;
 use forebay_vfs::delegation::DelegationRecord;
 use futures_util::future::join_all;
@@ -16,8 +16,8 @@ use tokio::sync::mpsc;
 
 use super::{
     messages::{Message, PAGE_MAX, Response},
-    protocol::RETRY_TIMEOUT,
-    table::{HandoverPlan, REGISTRY_REPLICAS},
+    protocol::{FetchedRecords, RETRY_TIMEOUT},
+    table::{HandoverPlan, KeySnapshot, REGISTRY_REPLICAS, RecordKey},
 };
 use crate::coherence::{Coherence, RETRY_DELAY};
 
@@ -57,8 +57,8 @@ impl Coherence {
                 boot_epochs.into_iter().filter(|(node, boot)| last_boot.insert(*node, *boot) != Some(*boot));
             let restarted = restarted.map(|(node, _)| node).collect();
             tokio::spawn(self.clone().refresh_write_hint());
-            is_complete = self.hand_over((previous.as_deref(), &current), &restarted, is_complete).await;
-            self.inner.write().owner.add_handovers(-1);
+            is_complete = self.hand_over(previous.as_deref(), &current, &restarted, is_complete).await;
+            self.inner.write().owner.end_handover();
             self.tick();
         }
     }
@@ -69,7 +69,8 @@ impl Coherence {
     /// have started since. Returns `false` if the ring changed again, in which case the next call sends all records.
     async fn hand_over(
         &self,
-        (previous, current): (Option<&Placement>, &Placement),
+        previous: Option<&Placement>,
+        current: &Placement,
         restarted: &BTreeSet<NodeId>,
         was_complete: bool,
     ) -> bool {
@@ -82,8 +83,8 @@ impl Coherence {
             // Failed nodes or earlier processes may have left clients with unrecorded delegations.
             self.registry.table.lock().mark_incomplete(self.now());
         }
-        let (keys, received) = self.registry.table.lock().keys();
-        let moved = HandoverPlan::new(&keys, (previous.filter(|_| was_complete), current), restarted, self.me);
+        let KeySnapshot { keys, received } = self.registry.table.lock().snapshot();
+        let moved = HandoverPlan::new(&keys, previous.filter(|_| was_complete), current, restarted, self.me);
         let epoch = current.epoch().0;
         let results = join_all(moved.transfers.iter().map(|(node, keys)| self.replicate_to(*node, keys, epoch))).await;
         if results.contains(&false) {
@@ -107,7 +108,7 @@ impl Coherence {
     }
 
     /// Sends records to one new replica. Returns `false` if the ring changed again.
-    async fn replicate_to(&self, node: NodeId, keys: &[(u64, FileKey)], epoch: u64) -> bool {
+    async fn replicate_to(&self, node: NodeId, keys: &[RecordKey], epoch: u64) -> bool {
         for page in keys.chunks(PAGE_MAX) {
             let records: Vec<DelegationRecord> = {
                 let table = self.registry.table.lock();
@@ -127,7 +128,7 @@ impl Coherence {
             let own = records.iter().filter(|record| record.home == self.me);
             let deadline = Instant::now() + RETRY_TIMEOUT;
             join_all(own.map(|record| async move {
-                let is_recorded = || self.registry.table.lock().get((record.client, record.file)).is_some();
+                let is_recorded = || self.registry.table.lock().get(RecordKey::of(record)).is_some();
                 while self.live_peers().contains(&node) && is_recorded() && Instant::now() < deadline {
                     if !self.recall_at_home(self.me, record).await {
                         tokio::time::sleep(RETRY_DELAY).await;
@@ -141,10 +142,9 @@ impl Coherence {
 
     /// Fetches this node's records from the other nodes after a start.
     async fn catch_up(&self, epoch: u64, others: &[NodeId]) {
-        let after = |last: Option<&DelegationRecord>| last.map(|record| (record.client, record.file));
         let requests = others.iter().map(|node| async move {
-            let (records, is_complete) =
-                self.fetch_all_pages(*node, |last| Message::CatchUp { epoch, after: after(last) }).await;
+            let FetchedRecords { records, is_complete } =
+                self.fetch_all_pages(*node, |last| Message::CatchUp { epoch, after: last.map(RecordKey::of) }).await;
             let mut table = self.registry.table.lock();
             for record in records {
                 table.insert(record);

@@ -127,7 +127,7 @@ impl Message {
 mod tests {
     use forebay_cluster::codec::encode;
 
-    use super::*;
+    use super::{super::table::RecordKey, *};
 
     /// Nodes of two releases exchange these responses during an upgrade.
     #[test]
@@ -143,5 +143,11 @@ mod tests {
         ];
         let at = encode(&()).len();
         assert_eq!(responses.map(|response| encode(&response)[at]), [0, 1, 2, 3, 4, 5]);
+    }
+
+    #[test]
+    fn cursor_is_encoded_as_client_then_file() {
+        let file = FileKey { fsid: 3, fileid: 300 };
+        assert_eq!(encode(&RecordKey { client: 7, file }), encode(&(7_u64, file)));
     }
 }

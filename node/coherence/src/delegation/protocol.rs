@@ -42,6 +42,13 @@ pub(super) enum NoResponse {
     Unreachable,
 }
 
+/// The records that one node has returned for a request.
+pub(super) struct FetchedRecords {
+    pub(super) records: Vec<DelegationRecord>,
+    /// All pages arrived, and the node has lost no records.
+    pub(super) is_complete: bool,
+}
+
 impl Coherence {
     /// Sets the host through which this node's clients are recalled.
     pub fn set_delegation_host(&self, host: Arc<dyn DelegationHost>) {
@@ -56,14 +63,15 @@ impl Coherence {
 
     async fn recall_all_for(&self, writer: NodeId, file: FileKey) -> bool {
         self.registry.table.lock().start_cooldown(file, self.now());
-        self.recall_delegations((file, writer), &mut Vec::new(), Instant::now() + RECALL_ALL_TIMEOUT).await
+        self.recall_delegations(file, writer, &mut Vec::new(), Instant::now() + RECALL_ALL_TIMEOUT).await
     }
 
     /// Recalls the delegations of a file that node `writer` is about to mutate. Returns `false` if some remain at
     /// `deadline`. `confirmed` collects the clients that `writer` has dealt with itself.
     pub(crate) async fn recall_delegations(
         &self,
-        (file, writer): (FileKey, NodeId),
+        file: FileKey,
+        writer: NodeId,
         confirmed: &mut Vec<u64>,
         deadline: Instant,
     ) -> bool {
@@ -227,23 +235,23 @@ impl Coherence {
         is_legacy
     }
 
-    /// Fetches all pages of records from a peer. Also returns whether the list is complete.
+    /// Fetches all pages of records from a peer.
     pub(super) async fn fetch_all_pages(
         &self,
         node: NodeId,
         request: impl Fn(Option<&DelegationRecord>) -> Message,
-    ) -> (Vec<DelegationRecord>, bool) {
+    ) -> FetchedRecords {
         let mut records = Vec::new();
         loop {
             let response = self.send_with_retry(node, &request(records.last())).await;
             let Ok(Response::Records { records: page, is_complete, number, .. }) = response else {
-                return (records, response == Err(NoResponse::Legacy));
+                return FetchedRecords { records, is_complete: response == Err(NoResponse::Legacy) };
             };
             self.registry.table.lock().advance_number(number);
             let is_last = page.len() < PAGE_MAX;
             records.extend(page);
             if is_last {
-                return (records, is_complete);
+                return FetchedRecords { records, is_complete };
             }
         }
     }
@@ -416,10 +424,11 @@ impl DelegationRegistry for Coherence {
         });
         let others = join_all(others).await;
         let mut table = self.registry.table.lock();
-        let own = (table.claim(client, self.me, None, usize::MAX), table.is_complete(self.now()));
+        let records = table.claim(client, self.me, None, usize::MAX);
+        let own = FetchedRecords { records, is_complete: table.is_complete(self.now()) };
         let mut claimed = ClaimedDelegations { is_whole: true, ..ClaimedDelegations::default() };
         let mut by_file: BTreeMap<FileKey, DelegationRecord> = BTreeMap::new();
-        for (records, is_complete) in others.into_iter().chain([own]) {
+        for FetchedRecords { records, is_complete } in others.into_iter().chain([own]) {
             claimed.is_whole &= is_complete;
             for record in records {
                 let latest = by_file.entry(record.file).or_insert_with(|| record.clone());

@@ -17,6 +17,7 @@ use ahash::{HashMap, HashSet, RandomState};
 use forebay_meta::state::{FileKey, NodeId};
 use forebay_proto::cluster::Ring as Placement;
 use forebay_vfs::delegation::{DelegationRecord, DelegationReturn, ExpiringSet, RecallCooldown};
+use serde::{Deserialize, Serialize};
 
 /// Maximum number of records, at about 400 bytes each.
 const RECORDS_MAX: usize = 1 << 20;
@@ -31,17 +32,47 @@ const INCOMPLETE_MS: u64 = 240_000;
 
 /// Number of registry replicas, in addition to the home node. Several Spot instances can be reclaimed at once.
 pub const REGISTRY_REPLICAS: usize = 3;
-/// The highest possible key.
-pub const LAST_KEY: FileKey = FileKey { fsid: u32::MAX, fileid: u64::MAX };
+/// The highest possible file key.
+const LAST_FILE: FileKey = FileKey { fsid: u32::MAX, fileid: u64::MAX };
 
-/// A pagination cursor: the client and file of the last record returned.
-pub type Cursor = Option<(u64, FileKey)>;
+/// Identifies a record. Keys are ordered by client first, so that a client's records are adjacent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RecordKey {
+    pub client: u64,
+    pub file: FileKey,
+}
+
+impl RecordKey {
+    /// The highest possible key.
+    pub const LAST: Self = Self { client: u64::MAX, file: LAST_FILE };
+
+    pub fn of(record: &DelegationRecord) -> Self {
+        Self { client: record.client, file: record.file }
+    }
+}
+
+/// A pagination cursor: the key of the last record returned.
+pub type Cursor = Option<RecordKey>;
+
+/// The keys of all records at one time.
+#[derive(Debug)]
+pub struct KeySnapshot {
+    pub keys: Vec<RecordKey>,
+    /// The count of records received until then, for [`DelegationTable::remove_moved`].
+    pub received: u64,
+}
+
+/// A period in which no home node responded for a client.
+#[derive(Clone, Copy, Debug)]
+struct Absence {
+    since: u64,
+    last_checked: u64,
+}
 
 #[derive(Debug)]
 struct Record {
     delegation: DelegationRecord,
-    /// When the client was first and last found to have no responding home node.
-    missing: Option<(u64, u64)>,
+    absence: Option<Absence>,
     /// The value of `DelegationTable::received` when this record was last received.
     received_at: u64,
 }
@@ -49,7 +80,7 @@ struct Record {
 /// This node's delegation records.
 #[derive(Debug, Default)]
 pub struct DelegationTable {
-    records: BTreeMap<(u64, FileKey), Record>,
+    records: BTreeMap<RecordKey, Record>,
     files: HashMap<FileKey, Vec<u64>>,
     cooldown: RecallCooldown<FileKey, RandomState>,
     /// Files whose write delegation ended recently.
@@ -80,25 +111,26 @@ enum Completeness {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct HandoverPlan {
     /// The records to send to each new replica.
-    pub transfers: BTreeMap<NodeId, Vec<(u64, FileKey)>>,
+    pub transfers: BTreeMap<NodeId, Vec<RecordKey>>,
     /// The records for which this node is no longer a replica.
-    pub dropped: Vec<(u64, FileKey)>,
+    pub dropped: Vec<RecordKey>,
 }
 
 impl HandoverPlan {
     /// Compares two rings. The nodes in `restarted` have just started and have no records.
     pub fn new(
-        keys: &[(u64, FileKey)],
-        (previous, current): (Option<&Placement>, &Placement),
+        keys: &[RecordKey],
+        previous: Option<&Placement>,
+        current: &Placement,
         restarted: &BTreeSet<NodeId>,
         me: NodeId,
     ) -> Self {
         let mut plan = Self::default();
         for key in keys {
-            let old_replicas = previous.into_iter().flat_map(|ring| replicas(ring, key.1));
+            let old_replicas = previous.into_iter().flat_map(|ring| replicas(ring, key.file));
             let old_replicas: Vec<NodeId> = old_replicas.filter(|node| !restarted.contains(node)).collect();
             let mut is_replica = false;
-            for node in replicas(current, key.1) {
+            for node in replicas(current, key.file) {
                 is_replica |= node == me;
                 if node != me && !old_replicas.contains(&node) {
                     plan.transfers.entry(node).or_default().push(*key);
@@ -141,7 +173,7 @@ impl DelegationTable {
 
     /// Records a delegation. Returns `false` if the registry is full.
     pub fn insert(&mut self, record: DelegationRecord) -> bool {
-        let key = (record.client, record.file);
+        let key = RecordKey::of(&record);
         self.advance_number(record.number);
         self.received += 1;
         if let Some(existing) =
@@ -154,9 +186,9 @@ impl DelegationTable {
             return false;
         }
         self.write_count.fetch_add(usize::from(record.is_to_write), Ordering::AcqRel);
-        match self.records.insert(key, Record { delegation: record, missing: None, received_at: self.received }) {
+        match self.records.insert(key, Record { delegation: record, absence: None, received_at: self.received }) {
             Some(previous) => self.uncount(&previous.delegation),
-            None => self.files.entry(key.1).or_default().push(key.0),
+            None => self.files.entry(key.file).or_default().push(key.client),
         }
         true
     }
@@ -167,7 +199,7 @@ impl DelegationTable {
 
     /// Removes a returned delegation or marks a revoked one, unless a newer delegation has replaced it.
     pub fn apply_return(&mut self, DelegationReturn { file, client, number, is_revoked }: DelegationReturn, now: u64) {
-        let key = (client, file);
+        let key = RecordKey { client, file };
         let Some(existing) = self.records.get_mut(&key).filter(|existing| existing.delegation.number <= number) else {
             return;
         };
@@ -181,13 +213,13 @@ impl DelegationTable {
         }
     }
 
-    fn remove(&mut self, key: (u64, FileKey)) {
+    fn remove(&mut self, key: RecordKey) {
         let Some(record) = self.records.remove(&key) else { return };
         self.uncount(&record.delegation);
-        if let Some(clients) = self.files.get_mut(&key.1) {
-            clients.retain(|client| *client != key.0);
+        if let Some(clients) = self.files.get_mut(&key.file) {
+            clients.retain(|client| *client != key.client);
             if clients.is_empty() {
-                self.files.remove(&key.1);
+                self.files.remove(&key.file);
             }
         }
     }
@@ -227,14 +259,14 @@ impl DelegationTable {
 
     fn iter_file(&self, file: FileKey) -> impl Iterator<Item = &DelegationRecord> {
         let clients = self.files.get(&file).into_iter().flatten();
-        let records = clients.filter_map(move |client| self.records.get(&(*client, file)));
+        let records = clients.filter_map(move |client| self.records.get(&RecordKey { client: *client, file }));
         records.map(|record| &record.delegation).filter(|record| !record.is_revoked)
     }
 
     /// Records that a home node has responded for the client.
     pub fn mark_reachable(&mut self, file: FileKey, client: u64) {
-        if let Some(record) = self.records.get_mut(&(client, file)) {
-            record.missing = None;
+        if let Some(record) = self.records.get_mut(&RecordKey { client, file }) {
+            record.absence = None;
         }
     }
 
@@ -244,9 +276,10 @@ impl DelegationTable {
     /// failure of its node only when it renews its lease.
     pub fn revoke_if_overdue(&mut self, file: FileKey, client: u64, lease_ms: u64, now: u64) -> bool {
         // The delegation was returned meanwhile, or its record has moved to other replicas.
-        let Some(record) = self.records.get_mut(&(client, file)) else { return false };
-        let since = record.missing.filter(|(_, last)| now < last + ORPHAN_RESET_MS).map_or(now, |(since, _)| since);
-        record.missing = Some((since, now));
+        let Some(record) = self.records.get_mut(&RecordKey { client, file }) else { return false };
+        let ongoing = record.absence.filter(|absence| now < absence.last_checked + ORPHAN_RESET_MS);
+        let since = ongoing.map_or(now, |absence| absence.since);
+        record.absence = Some(Absence { since, last_checked: now });
         let timeout = if record.delegation.is_to_write { lease_ms.max(ORPHAN_REVOKE_MS) } else { ORPHAN_REVOKE_MS };
         let is_overdue = now >= since.saturating_add(timeout);
         record.delegation.is_revoked |= is_overdue;
@@ -256,16 +289,17 @@ impl DelegationTable {
     /// Returns up to `limit` of a client's records following `after`, and sets their home node to `home`.
     pub fn claim(&mut self, client: u64, home: NodeId, after: Option<FileKey>, limit: usize) -> Vec<DelegationRecord> {
         let from = match after {
-            Some(file) => Excluded((client, file)),
-            None => Included((client, FileKey { fsid: 0, fileid: 0 })),
+            Some(file) => Excluded(RecordKey { client, file }),
+            None => Included(RecordKey { client, file: FileKey { fsid: 0, fileid: 0 } }),
         };
-        if after == Some(LAST_KEY) {
+        if after == Some(LAST_FILE) {
             return Vec::new();
         }
-        let records = self.records.range_mut((from, Included((client, LAST_KEY)))).take(limit);
+        let to = Included(RecordKey { client, file: LAST_FILE });
+        let records = self.records.range_mut((from, to)).take(limit);
         records
             .map(|(_, record)| {
-                (record.delegation.home, record.missing) = (home, None);
+                (record.delegation.home, record.absence) = (home, None);
                 record.delegation.clone()
             })
             .collect()
@@ -273,26 +307,25 @@ impl DelegationTable {
 
     /// Drops the records of clients that are unknown now and were also unknown at the previous call.
     pub fn prune_clients(&mut self, is_known: impl Fn(u64) -> bool) {
-        let clients: HashSet<u64> = self.records.keys().map(|(client, _)| *client).collect();
+        let clients: HashSet<u64> = self.records.keys().map(|key| key.client).collect();
         let unknown: HashSet<u64> = clients.into_iter().filter(|client| !is_known(*client)).collect();
         let is_gone = |client: &u64| unknown.contains(client) && self.unknown.contains(client);
-        let keys: Vec<_> = self.records.keys().filter(|(client, _)| is_gone(client)).copied().collect();
+        let keys: Vec<_> = self.records.keys().filter(|key| is_gone(&key.client)).copied().collect();
         keys.into_iter().for_each(|key| self.remove(key));
         self.unknown = unknown;
     }
 
-    /// Returns the keys of all records, and the count of records received so far.
-    pub fn keys(&self) -> (Vec<(u64, FileKey)>, u64) {
-        (self.records.keys().copied().collect(), self.received)
+    pub fn snapshot(&self) -> KeySnapshot {
+        KeySnapshot { keys: self.records.keys().copied().collect(), received: self.received }
     }
 
-    pub fn get(&self, key: (u64, FileKey)) -> Option<&DelegationRecord> {
+    pub fn get(&self, key: RecordKey) -> Option<&DelegationRecord> {
         self.records.get(&key).map(|record| &record.delegation)
     }
 
     /// Drops records that have moved to other replicas. Those of this node's clients stay, as do those received after
     /// the count `received`, because the ring may have changed back.
-    pub fn remove_moved(&mut self, keys: &[(u64, FileKey)], received: u64, me: NodeId) {
+    pub fn remove_moved(&mut self, keys: &[RecordKey], received: u64, me: NodeId) {
         for key in keys {
             if self
                 .records
@@ -476,21 +509,22 @@ mod tests {
     fn re_received_record_survives_cleanup_for_an_earlier_ring() {
         let mut table = DelegationTable::default();
         [1, 2].into_iter().for_each(|fileid| assert!(table.insert(delegation(fileid, 1))));
-        let (keys, received) = table.keys();
+        let KeySnapshot { keys, received } = table.snapshot();
         assert!(table.insert(delegation(2, 1)));
         table.remove_moved(&keys, received, OTHER);
-        assert_eq!(table.keys().0, [(CLIENT, file(2))]);
+        assert_eq!(table.snapshot().keys, [RecordKey { client: CLIENT, file: file(2) }]);
     }
 
     #[test]
     fn restarted_replica_receives_records_without_a_ring_change() {
-        let (ring, keys) = (ring(&[1, 2, 3]), [1, 2, 3, 4, 5, 6, 7, 8].map(|fileid| (CLIENT, file(fileid))));
+        let ring = ring(&[1, 2, 3]);
+        let keys = [1, 2, 3, 4, 5, 6, 7, 8].map(|fileid| RecordKey { client: CLIENT, file: file(fileid) });
         let plan = |restarted: &[u64]| {
             let restarted = restarted.iter().copied().map(NodeId).collect();
-            HandoverPlan::new(&keys, (Some(&ring), &ring), &restarted, NodeId(1)).transfers
+            HandoverPlan::new(&keys, Some(&ring), &ring, &restarted, NodeId(1)).transfers
         };
         assert!(plan(&[]).is_empty());
-        let expected = keys.into_iter().filter(|key| replicas(&ring, key.1).any(|node| node == OTHER)).collect();
+        let expected = keys.into_iter().filter(|key| replicas(&ring, key.file).any(|node| node == OTHER)).collect();
         assert_eq!(plan(&[2]), BTreeMap::from([(OTHER, expected)]));
     }
 
@@ -515,8 +549,9 @@ mod tests {
                     (
                         *node,
                         HandoverPlan::new(
-                            &nodes[node].keys().0,
-                            (Some(&previous), &current),
+                            &nodes[node].snapshot().keys,
+                            Some(&previous),
+                            &current,
                             &BTreeSet::new(),
                             NodeId(*node),
                         ),
