@@ -362,10 +362,11 @@ impl Coherence {
         inner.owner.mutation_in_flight(key).is_some() || inner.holder.is_changing(key)
     }
 
-    /// Whether the source's state of an object, or of a name in a directory, may be served. See [`Owner::can_expose`].
+    /// Whether the source's state of an object, or of a name in a directory, may be served. See
+    /// [`super::Writer::can_expose`].
     pub fn can_expose(&self, key: FileKey, name: Option<&[u8]>) -> bool {
         let now = self.now();
-        self.inner.read().owner.can_expose(key, name, now)
+        self.inner.read().owner.writer().can_expose(key, name, now)
     }
 
     /// The epoch of the ring that this node uses.

@@ -274,45 +274,45 @@ impl Owner {
     }
 
     #[doc(hidden)]
-    #[deprecated(note = "use `begin_write`")]
+    #[deprecated(note = "use `Writer::begin`")]
     pub fn change_goes_out(&mut self, number: u64, target: (FileKey, Vec<Bytes>), owner: NodeId, now: u64) {
-        self.begin_write(number, target, owner, now);
+        self.writer_mut().begin(number, target.0, target.1, owner, now);
     }
 
     #[doc(hidden)]
-    #[deprecated(note = "use `set_intent_start`")]
+    #[deprecated(note = "use `Writer::set_intent_start`")]
     pub fn change_is_held_since(&mut self, number: u64, requested_at: u64) {
-        self.set_intent_start(number, requested_at);
+        self.writer_mut().set_intent_start(number, requested_at);
     }
 
     #[doc(hidden)]
-    #[deprecated(note = "use `is_intent_valid`")]
+    #[deprecated(note = "use `Writer::is_intent_valid`")]
     pub fn change_is_held(&self, number: u64, now: u64) -> bool {
-        self.is_intent_valid(number, now)
+        self.writer().is_intent_valid(number, now)
     }
 
     #[doc(hidden)]
-    #[deprecated(note = "use `reuse_intent`")]
+    #[deprecated(note = "use `Writer::reuse_intent`")]
     pub fn change_goes_out_again(&mut self, number: u64, now: u64) -> bool {
-        self.reuse_intent(number, now)
+        self.writer_mut().reuse_intent(number, now)
     }
 
     #[doc(hidden)]
-    #[deprecated(note = "use `mark_executed`")]
+    #[deprecated(note = "use `Writer::mark_executed`")]
     pub fn change_is_made(&mut self, number: u64) {
-        self.mark_executed(number);
+        self.writer_mut().mark_executed(number);
     }
 
     #[doc(hidden)]
-    #[deprecated(note = "use `end_write`")]
+    #[deprecated(note = "use `Writer::end`")]
     pub fn change_is_known(&mut self, number: u64) {
-        self.end_write(number);
+        self.writer_mut().end(number);
     }
 
     #[doc(hidden)]
-    #[deprecated(note = "use `can_expose`")]
+    #[deprecated(note = "use `Writer::can_expose`")]
     pub fn may_show(&self, file: FileKey, name: Option<&[u8]>, now: u64) -> bool {
-        self.can_expose(file, name, now)
+        self.writer().can_expose(file, name, now)
     }
 
     #[doc(hidden)]
@@ -337,6 +337,24 @@ impl Owner {
     #[deprecated(note = "use `ring_acked_by`")]
     pub fn seen_by(&mut self, node: NodeId, epoch: u64) {
         self.ring_acked_by(node, epoch);
+    }
+}
+
+/// Shorthands for [`crate::Writer`] that the cluster simulation in `benches` calls.
+impl Owner {
+    #[doc(hidden)]
+    pub fn begin_write(&mut self, number: u64, target: (FileKey, Vec<Bytes>), owner: NodeId, now: u64) {
+        self.writer_mut().begin(number, target.0, target.1, owner, now);
+    }
+
+    #[doc(hidden)]
+    pub fn mark_executed(&mut self, number: u64) {
+        self.writer_mut().mark_executed(number);
+    }
+
+    #[doc(hidden)]
+    pub fn end_write(&mut self, number: u64) {
+        self.writer_mut().end(number);
     }
 }
 

@@ -54,18 +54,18 @@ impl WriteIntent {
     /// owner issues no grant until then.
     pub fn is_valid(&self) -> bool {
         let now = self.coherence.now();
-        self.coherence.inner.read().owner.is_intent_valid(self.number, now)
+        self.coherence.inner.read().owner.writer().is_intent_valid(self.number, now)
     }
 
     /// Reuses the intent for another mutation of the object. Returns `false` if that needs a new intent.
     pub(super) fn try_reuse(&self) -> bool {
         let now = self.coherence.now();
-        self.coherence.inner.write().owner.reuse_intent(self.number, now)
+        self.coherence.inner.write().owner.writer_mut().reuse_intent(self.number, now)
     }
 
     /// Records that the source has replied to all mutations under this intent. More may follow.
     pub(super) fn mark_executed(&self) {
-        self.coherence.inner.write().owner.mark_executed(self.number);
+        self.coherence.inner.write().owner.writer_mut().mark_executed(self.number);
     }
 
     /// Subscribes to ring changes, which may move the object to another file owner.
@@ -87,7 +87,7 @@ impl WriteIntent {
     /// attributes, if known.
     pub async fn release(mut self, after: Option<&FileAttributes>) {
         let coherence = self.coherence.clone();
-        coherence.inner.write().owner.mark_executed(self.number);
+        coherence.inner.write().owner.writer_mut().mark_executed(self.number);
         let mut is_confirmed = coherence.release_once(&mut self, after).await;
         // Ownership may have changed meanwhile, so repeat the invalidation at the current file owner.
         while !is_confirmed && !coherence.stop.is_cancelled() {
@@ -145,8 +145,8 @@ impl Coherence {
                 };
                 let now = self.now();
                 let mut inner = self.inner.write();
-                inner.owner.begin_write(number, (key, names), owner, now);
-                inner.owner.set_intent_start(number, requested_at);
+                inner.owner.writer_mut().begin(number, key, names, owner, now);
+                inner.owner.writer_mut().set_intent_start(number, requested_at);
                 drop(inner);
                 return Ok(intent);
             }
@@ -423,7 +423,7 @@ impl Drop for WriteIntent {
                 self.coherence.leave_group(self.key, id);
             }
             let mut inner = self.coherence.inner.write();
-            inner.owner.end_write(self.number);
+            inner.owner.writer_mut().end(self.number);
             inner.holder.end_mutation(self.key);
             return;
         }

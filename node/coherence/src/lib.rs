@@ -1,8 +1,9 @@
 //! Cache coherence and cache invalidation in a cluster: which node may serve a file from its cache, and for how long.
 //!
-//! A file owner ([`Owner`]) issues grants to other nodes ([`GrantHolder`]) and invalidates them before a mutation. Both
-//! are pure state machines that take the time as `now`, in milliseconds of the node's monotonic clock. [`coherence`]
-//! drives them with timers and messages. Three mechanisms bound stale state:
+//! Each node has three roles. As a file owner ([`Owner`]) it issues grants to other nodes and invalidates them before a
+//! mutation. As a [`GrantHolder`] it caches other nodes' files. As a [`Writer`] it sends its clients' mutations to the
+//! source. All three are pure state machines that take the time as `now`, in milliseconds of the node's monotonic
+//! clock. [`coherence`] drives them with timers and messages. Three mechanisms bound stale state:
 //!
 //! - A node acts as a file owner only while its **node lease** lasts. The metadata store reassigns its files only
 //!   afterwards.
@@ -23,7 +24,6 @@ mod invalidation;
 mod last_change;
 pub mod messages;
 mod mutation_groups;
-mod outstanding_writes;
 mod owner;
 mod ownership;
 mod remote_intent;
@@ -32,6 +32,7 @@ pub mod shared_intent;
 mod stamp;
 #[cfg(test)]
 mod tests;
+mod writer;
 
 #[doc(hidden)]
 pub use compat::root::*;
@@ -42,6 +43,7 @@ pub use owner::{BeginOutcome, Grant, Heartbeat, HeartbeatReply, MutationId, Owne
 pub use ownership::{OwnerFn, Ownership};
 pub use ring_history::{RingChange, RingHistory};
 pub use stamp::CoherenceStamp;
+pub use writer::Writer;
 
 /// Interval at which a grant holder renews its peer leases.
 pub const HEARTBEAT_MS: u64 = 1_000;

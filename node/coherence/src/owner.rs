@@ -10,13 +10,10 @@ use std::{
 };
 
 use ahash::HashMap;
-use bytes::Bytes;
 use forebay_meta::state::{FileKey, NodeId};
 use serde::{Deserialize, Serialize};
 
-use super::{
-    DRIFT_MS, PEER_LEASE_MS, last_change::LastChangeTimes, outstanding_writes::OutstandingWrites, ownership::Ownership,
-};
+use super::{DRIFT_MS, PEER_LEASE_MS, last_change::LastChangeTimes, ownership::Ownership, writer::Writer};
 
 /// Maximum number of grants over all holders, at about 200 bytes each. Beyond it, responses carry no grant.
 const GRANTS_MAX: usize = 512 << 10;
@@ -134,8 +131,7 @@ pub struct Owner {
     is_ring_acked: bool,
     files: HashMap<FileKey, FileState>,
     mutations: BTreeMap<MutationId, Mutation>,
-    /// The mutations of this node's clients, at any file owner.
-    writes: OutstandingWrites,
+    writer: Writer,
     last_change: LastChangeTimes,
     grants: usize,
     next_incarnation: u64,
@@ -161,7 +157,7 @@ impl Owner {
             is_ring_acked: false,
             files: HashMap::default(),
             mutations: BTreeMap::new(),
-            writes: OutstandingWrites::default(),
+            writer: Writer::default(),
             last_change: LastChangeTimes::default(),
             grants: 0,
             next_incarnation: incarnation,
@@ -172,16 +168,14 @@ impl Owner {
 
     /// Records a renewal of the node lease for `valid_ms`, counted from `sent`, when the request was sent.
     pub fn renew_lease(&mut self, sent: u64, valid_ms: u64) {
-        if sent >= self.lease_until {
-            self.writes.orphan_all();
-        }
         self.lease_until = self.lease_until.max(sent + valid_ms);
+        self.writer.lease_renewed(sent, self.lease_until);
     }
 
     /// Ends the node lease, because the metadata store declared the node failed or the node gave the lease up.
     pub fn lease_lost(&mut self) {
         self.lease_until = 0;
-        self.writes.orphan_all();
+        self.writer.lease_lost();
     }
 
     /// Whether the node lease is valid.
@@ -221,7 +215,7 @@ impl Owner {
         self.is_ring_acked = false;
         self.last_change.ring_changed();
         let (me, owner_of) = (self.me, self.ring.placement.clone());
-        self.writes.ring_changed(&self.ring, skipped);
+        self.writer.ring_changed(&self.ring, skipped);
         for mutation in self.mutations.values_mut() {
             mutation.moved |= skipped || owner_of(mutation.file) != Some(me);
         }
@@ -313,41 +307,14 @@ impl Owner {
         }
     }
 
-    /// Records that a local client's mutation goes to the source under a write intent at `owner`.
-    pub fn begin_write(&mut self, number: u64, target: (FileKey, Vec<Bytes>), owner: NodeId, now: u64) {
-        self.writes.begin(number, target, owner, now);
+    /// This node's state as a writer.
+    pub fn writer(&self) -> &Writer {
+        &self.writer
     }
 
-    /// Records that a mutation's write intent was requested no earlier than `requested_at`.
-    pub fn set_intent_start(&mut self, number: u64, requested_at: u64) {
-        self.writes.set_expiry(number, requested_at);
-    }
-
-    /// Whether a local mutation's write intent is still valid, so that the client may get its reply before the release.
-    pub fn is_intent_valid(&self, number: u64, now: u64) -> bool {
-        self.has_lease(now) && self.writes.is_valid(number, now)
-    }
-
-    /// Reuses a write intent for another mutation of the same object. Returns `false` if that needs a new intent.
-    pub fn reuse_intent(&mut self, number: u64, now: u64) -> bool {
-        self.has_lease(now) && self.writes.reuse(number, now)
-    }
-
-    /// Records that the source has replied to a local mutation.
-    pub fn mark_executed(&mut self, number: u64) {
-        self.writes.mark_executed(number);
-    }
-
-    /// Records that the file owner has learned of the end of a local mutation.
-    pub fn end_write(&mut self, number: u64) {
-        self.writes.end(number);
-    }
-
-    /// Whether the source's state of an object, or of a name in a directory, may be served to this node's clients. It
-    /// may not while it could reflect a local mutation whose write intent the file owner has dropped.
-    pub fn can_expose(&self, file: FileKey, name: Option<&[u8]>, now: u64) -> bool {
-        let now = if self.has_lease(now) { now } else { u64::MAX };
-        self.writes.is_known_to_owner(file, name, now)
+    /// This node's state as a writer, for recording its clients' mutations.
+    pub fn writer_mut(&mut self) -> &mut Writer {
+        &mut self.writer
     }
 
     /// Whether this node has completed the handoff: no grant or write intent remains for a file that it no longer owns,
@@ -356,7 +323,7 @@ impl Owner {
         let owns = |file: FileKey| (self.ring.placement)(file) == Some(self.me);
         self.earlier_leases_expired(now)
             && self.handovers == 0
-            && self.writes.is_handoff_ready(now)
+            && self.writer.is_handoff_ready(now)
             && (self.is_ring_acked || self.all_acked_ring(now))
             && self.mutations.values().all(|mutation| owns(mutation.file))
     }

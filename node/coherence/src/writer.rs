@@ -1,4 +1,4 @@
-//! Tracks, as a pure state machine, the mutations that this node's clients have in flight to the source.
+//! The writer's state machine: the mutations that this node's clients have in flight to the source.
 //!
 //! A mutation is visible at the source long before it may be acknowledged. While the file owner has a write intent for
 //! it, no node serves the earlier state. Two failures can end that protection early:
@@ -31,85 +31,112 @@ struct OutstandingWrite {
     is_orphaned: bool,
 }
 
-/// The mutations in flight, by sequence number.
+/// One node's state as a writer, at any file owner. A mutation is identified by its number from
+/// [`GrantHolder::begin_mutation`](super::GrantHolder::begin_mutation).
+///
+/// Get it from [`Owner::writer`](super::Owner::writer): the handoff waits for the writer, so the owner contains it and
+/// notifies it of changes to the node lease and the ring.
 #[derive(Clone, Debug, Default)]
-pub(super) struct OutstandingWrites(HashMap<u64, OutstandingWrite>);
+#[non_exhaustive]
+pub struct Writer {
+    /// The end of the node lease.
+    lease_until: u64,
+    writes: HashMap<u64, OutstandingWrite>,
+}
 
-impl OutstandingWrites {
-    /// Records a mutation whose write intent was acquired at `owner`, so that it may go to the source.
-    pub(super) fn begin(&mut self, number: u64, (key, names): (FileKey, Vec<Bytes>), owner: NodeId, now: u64) {
-        let intent_expiry = 0;
+impl Writer {
+    /// Records a mutation whose write intent was acquired at `owner`, so that it may go to the source. `names` are the
+    /// affected names, if the object is a directory.
+    pub fn begin(&mut self, number: u64, key: FileKey, names: Vec<Bytes>, owner: NodeId, now: u64) {
         let write = OutstandingWrite {
             key,
             names,
             owner,
             since: now,
-            intent_expiry,
+            intent_expiry: 0,
             is_executed: false,
             moved: false,
             is_orphaned: false,
         };
-        self.0.insert(number, write);
+        self.writes.insert(number, write);
     }
 
-    /// Sets the intent's expiry, given that it was requested no earlier than `requested_at`.
-    pub(super) fn set_expiry(&mut self, number: u64, requested_at: u64) {
-        if let Some(write) = self.0.get_mut(&number) {
+    /// Records that the write intent was requested no earlier than `requested_at`, which determines its expiry.
+    pub fn set_intent_start(&mut self, number: u64, requested_at: u64) {
+        if let Some(write) = self.writes.get_mut(&number) {
             write.intent_expiry = requested_at + INTENT_TIMEOUT_MS - DRIFT_MS;
         }
     }
 
     /// Whether the write intent is still valid, so that the client may get its reply without an RPC to the file owner.
     /// While this node has its lease, no other node takes the file over before this node has seen the new ring.
-    pub(super) fn is_valid(&self, number: u64, now: u64) -> bool {
-        self.0.get(&number).is_some_and(|write| !write.moved && !write.is_orphaned && now < write.intent_expiry)
+    pub fn is_intent_valid(&self, number: u64, now: u64) -> bool {
+        let is_valid = |write: &OutstandingWrite| !write.moved && !write.is_orphaned && now < write.intent_expiry;
+        self.has_lease(now) && self.writes.get(&number).is_some_and(is_valid)
     }
 
-    /// Reuses the intent for another mutation. Returns `false` if it is no longer valid.
-    pub(super) fn reuse(&mut self, number: u64, now: u64) -> bool {
-        let is_valid = self.is_valid(number, now);
-        if let Some(write) = self.0.get_mut(&number).filter(|_| is_valid) {
+    /// Reuses the intent for another mutation of the same object. Returns `false` if it is no longer valid.
+    pub fn reuse_intent(&mut self, number: u64, now: u64) -> bool {
+        let is_valid = self.is_intent_valid(number, now);
+        if let Some(write) = self.writes.get_mut(&number).filter(|_| is_valid) {
             write.is_executed = false;
         }
         is_valid
     }
 
     /// Records that the source has executed the mutation, or never will.
-    pub(super) fn mark_executed(&mut self, number: u64) {
-        if let Some(write) = self.0.get_mut(&number) {
+    pub fn mark_executed(&mut self, number: u64) {
+        if let Some(write) = self.writes.get_mut(&number) {
             write.is_executed = true;
         }
     }
 
     /// Removes a mutation whose end the current file owner has learned of.
-    pub(super) fn end(&mut self, number: u64) {
-        self.0.remove(&number);
+    pub fn end(&mut self, number: u64) {
+        self.writes.remove(&number);
     }
 
     /// Applies a ring change. `skipped` means that rings were skipped.
     pub(super) fn ring_changed(&mut self, ring: &Ownership, skipped: bool) {
-        for write in self.0.values_mut() {
+        for write in self.writes.values_mut() {
             write.moved |= skipped || (ring.placement)(write.key) != Some(write.owner);
         }
     }
 
-    /// Marks all mutations as orphaned, because the node lease expired.
-    pub(super) fn orphan_all(&mut self) {
-        self.0.values_mut().for_each(|write| write.is_orphaned = true);
+    /// Records that a request sent at `sent` has renewed the node lease, which now ends at `until`.
+    pub(super) fn lease_renewed(&mut self, sent: u64, until: u64) {
+        if !self.has_lease(sent) {
+            self.lease_lost();
+        }
+        self.lease_until = until;
+    }
+
+    /// Records that the node lease has ended, which orphans all mutations.
+    pub(super) fn lease_lost(&mut self) {
+        self.lease_until = 0;
+        self.writes.values_mut().for_each(|write| write.is_orphaned = true);
+    }
+
+    fn has_lease(&self, now: u64) -> bool {
+        now < self.lease_until
     }
 
     /// Whether the source has executed all mutations that began under former owners, except those that have expired.
     pub(super) fn is_handoff_ready(&self, now: u64) -> bool {
-        !self.0.values().any(|write| write.moved && !write.is_executed && now < write.since + INTENT_TIMEOUT_MS)
+        !self.writes.values().any(|write| write.moved && !write.is_executed && now < write.since + INTENT_TIMEOUT_MS)
     }
 
-    /// Whether the file owner knows of every local mutation that may have affected this object or name at the source.
-    pub(super) fn is_known_to_owner(&self, key: FileKey, name: Option<&[u8]>, now: u64) -> bool {
+    /// Whether the source's state of an object, or of a name in a directory, may be served to this node's clients. It
+    /// may not while it could reflect a local mutation whose write intent the file owner has dropped.
+    pub fn can_expose(&self, key: FileKey, name: Option<&[u8]>, now: u64) -> bool {
         let touches = |write: &&OutstandingWrite| {
             let has_name = |name: &[u8]| write.names.iter().any(|changed| changed == name);
             write.key == key && name.map_or(write.names.is_empty(), has_name)
         };
-        !self.0.values().filter(touches).any(|write| write.is_orphaned || now >= write.since + INTENT_TIMEOUT_MS)
+        let is_dropped = |write: &OutstandingWrite| {
+            !self.has_lease(now) || write.is_orphaned || now >= write.since + INTENT_TIMEOUT_MS
+        };
+        !self.writes.values().filter(touches).any(is_dropped)
     }
 }
 
@@ -140,14 +167,14 @@ mod tests {
     #[test]
     fn handoff_waits_for_mutations_registered_at_a_failed_owner() {
         let mut owner = owner();
-        owner.begin_write(1, (FILE, Vec::new()), OTHER, 10_000);
+        owner.writer_mut().begin(1, FILE, Vec::new(), OTHER, 10_000);
         assert!(owner.is_handoff_complete(10_001), "the file owner has the write intent");
         owner.ring_changed(ring(2, ME), &BTreeSet::new());
         assert!(!owner.is_handoff_complete(10_002));
         owner.tick(10_003);
         assert!(!owner.is_converged(), "this node waits for itself too");
         assert!(owner.is_handoff_complete(10_000 + INTENT_TIMEOUT_MS), "the wait is bounded");
-        owner.mark_executed(1);
+        owner.writer_mut().mark_executed(1);
         assert!(owner.is_handoff_complete(10_004));
         owner.tick(10_004);
         assert!(owner.is_converged());
@@ -158,12 +185,13 @@ mod tests {
     fn write_intent_is_reusable_until_the_file_owner_may_have_changed() {
         let with_intent = |now| {
             let mut owner = owner();
-            owner.begin_write(1, (FILE, Vec::new()), OTHER, now);
-            owner.set_intent_start(1, now);
-            owner.mark_executed(1);
+            owner.writer_mut().begin(1, FILE, Vec::new(), OTHER, now);
+            owner.writer_mut().set_intent_start(1, now);
+            owner.writer_mut().mark_executed(1);
             owner
         };
-        let is_reusable = |owner: &mut Owner, now| (owner.is_intent_valid(1, now), owner.reuse_intent(1, now));
+        let is_reusable =
+            |owner: &mut Owner, now| (owner.writer().is_intent_valid(1, now), owner.writer_mut().reuse_intent(1, now));
         let mut owner = with_intent(10_000);
         assert_eq!(is_reusable(&mut owner, 12_999), (true, true));
         assert_eq!(
@@ -181,11 +209,11 @@ mod tests {
         );
 
         let mut owner = with_intent(10_000);
-        assert!(owner.reuse_intent(1, 10_001));
+        assert!(owner.writer_mut().reuse_intent(1, 10_001));
         owner.ring_changed(ring(2, ME), &BTreeSet::new());
         assert_eq!(is_reusable(&mut owner, 10_002), (false, false));
         assert!(!owner.is_handoff_complete(10_003), "the second mutation is in flight");
-        owner.mark_executed(1);
+        owner.writer_mut().mark_executed(1);
         assert!(owner.is_handoff_complete(10_004));
 
         let mut owner = with_intent(10_000);
@@ -201,33 +229,53 @@ mod tests {
     }
 
     #[test]
+    fn lost_lease_orphans_earlier_mutations_only() {
+        let mut writer = Writer::default();
+        writer.lease_renewed(1_000, 4_000);
+        writer.begin(1, FILE, Vec::new(), OTHER, 1_000);
+        writer.set_intent_start(1, 1_000);
+        assert!(writer.is_intent_valid(1, 1_001) && writer.can_expose(FILE, None, 1_001));
+        writer.lease_lost();
+        writer.lease_renewed(1_002, 4_002);
+        writer.begin(2, DIR, Vec::new(), OTHER, 1_003);
+        writer.set_intent_start(2, 1_003);
+        assert!(!writer.is_intent_valid(1, 1_004) && !writer.can_expose(FILE, None, 1_004));
+        assert!(writer.is_intent_valid(2, 1_004) && writer.can_expose(DIR, None, 1_004));
+    }
+
+    #[test]
     fn orphaned_mutation_blocks_serving_until_it_is_reported_to_the_owner() {
         let mut owner = owner();
-        owner.begin_write(1, (FILE, Vec::new()), OTHER, 10_000);
-        owner.begin_write(2, (DIR, vec![Bytes::from_static(b"name")]), OTHER, 10_000);
+        owner.writer_mut().begin(1, FILE, Vec::new(), OTHER, 10_000);
+        owner.writer_mut().begin(2, DIR, vec![Bytes::from_static(b"name")], OTHER, 10_000);
         let exposed = |owner: &Owner, now| {
-            let name = |name: &'static [u8]| owner.can_expose(DIR, Some(name), now);
-            [owner.can_expose(FILE, None, now), name(b"name"), name(b"other"), owner.can_expose(DIR, None, now)]
+            let name = |name: &'static [u8]| owner.writer().can_expose(DIR, Some(name), now);
+            [
+                owner.writer().can_expose(FILE, None, now),
+                name(b"name"),
+                name(b"other"),
+                owner.writer().can_expose(DIR, None, now),
+            ]
         };
         assert_eq!(exposed(&owner, 12_999), [true; 4]);
         assert_eq!(exposed(&owner, 13_000), [false, false, true, true], "the lease has expired");
         owner.renew_lease(12_500, 3_000);
         assert_eq!(exposed(&owner, 13_000), [true; 4], "the lease never expired");
         owner.renew_lease(15_500, 3_000);
-        owner.mark_executed(1);
+        owner.writer_mut().mark_executed(1);
         assert_eq!(
             exposed(&owner, 15_501),
             [false, false, true, true],
             "the lease expired, and file owners have not been notified since"
         );
-        owner.end_write(1);
+        owner.writer_mut().end(1);
         assert_eq!(exposed(&owner, 15_502), [true, false, true, true]);
-        owner.begin_write(3, (FILE, Vec::new()), OTHER, 15_600);
+        owner.writer_mut().begin(3, FILE, Vec::new(), OTHER, 15_600);
         for sent in [18_000, 20_500, 23_000] {
             owner.renew_lease(sent, 3_000);
         }
         assert!(
-            owner.can_expose(FILE, None, 25_599) && !owner.can_expose(FILE, None, 25_600),
+            owner.writer().can_expose(FILE, None, 25_599) && !owner.writer().can_expose(FILE, None, 25_600),
             "the intent has timed out"
         );
     }
