@@ -37,7 +37,6 @@ use super::{
     DRIFT_MS, Grant, GrantHolder, GrantRequest, Heartbeat, Owner, RingHistory, TICK_MS,
     delegation::{Registry, RingTransition},
     messages::{FileRequest, Message, NameResolution, Response},
-    mutation_groups::MutationGroups,
     remote_intent::{INTENT_TIMEOUT, RemoteIntent, RemoteIntentId},
 };
 #[doc(hidden)]
@@ -103,7 +102,6 @@ pub enum Route {
 pub(super) struct Inner {
     pub(super) owner: Owner,
     pub(super) holder: GrantHolder,
-    pub(super) groups: MutationGroups,
     pub(super) rings: RingHistory,
     pub(super) view: Option<Arc<View>>,
     pub(super) remote_intents: HashMap<RemoteIntentId, RemoteIntent>,
@@ -167,7 +165,6 @@ impl Coherence {
         let inner = Inner {
             owner: Owner::new(me, first_number, 0),
             holder: GrantHolder::new(me, first_number),
-            groups: MutationGroups::default(),
             rings: RingHistory::default(),
             view: None,
             remote_intents: HashMap::new(),
@@ -566,10 +563,8 @@ impl Coherence {
         let new_rings = RingHistory::changes_since(epoch, &view, RingHistory::build);
         let has_changed = !new_rings.is_empty();
         let mut inner = self.inner.write();
-        let Inner { owner, holder, groups, rings, .. } = &mut *inner;
-        for mutation in rings.apply_view(&view, new_rings, owner, holder) {
-            groups.mark_ready(mutation);
-        }
+        let Inner { owner, holder, rings, .. } = &mut *inner;
+        rings.apply_view(&view, new_rings, owner, holder);
         if has_changed {
             owner.begin_handover();
         }
@@ -587,9 +582,7 @@ impl Coherence {
         let now = self.now();
         let expired: Vec<RemoteIntentId> = {
             let mut inner = self.inner.write();
-            for mutation in inner.owner.tick(now) {
-                inner.groups.mark_ready(mutation);
-            }
+            inner.owner.tick(now);
             if inner.owner.is_converged() {
                 inner.rings.mark_converged(Instant::now());
             }

@@ -15,10 +15,10 @@ use tokio::sync::watch;
 
 pub use super::remote_intent::INTENT_TIMEOUT;
 use super::{
-    MutationId, Refusal,
-    coherence::{Coherence, Inner, RETRY_DELAY, RPC_TIMEOUT, Route},
+    Refusal,
+    coherence::{Coherence, RETRY_DELAY, RPC_TIMEOUT, Route},
     messages::{FileRequest, Message, NameResolution, Response},
-    mutation_groups::{Admission, IntentId, IntentRequest},
+    owner::{Admission, IntentId, IntentRequest, PendingInvalidation, Readiness},
     remote_intent::{RemoteIntent, RemoteIntentId},
 };
 
@@ -204,25 +204,21 @@ impl Coherence {
         if !self.recall_delegations(key, request.writer, &mut confirmed, deadline).await {
             return Err(Refusal::Busy);
         }
-        let (id, holders) = loop {
+        let (id, pending) = loop {
             let changed = self.changed.notified();
             let now = self.now();
-            let admission = {
-                let mut inner = self.inner.write();
-                let Inner { owner, groups, .. } = &mut *inner;
-                groups.enter(owner, &request, now)
-            };
+            let admission = self.inner.write().owner.admit_intent(&request, now);
             match admission {
-                Admission::Member(id, holders) => break (id, holders),
+                Admission::Admitted { id, pending } => break (id, pending),
                 Admission::Refused(refusal) => return Err(refusal),
                 Admission::Wait if Instant::now() >= deadline => return Err(Refusal::Busy),
                 Admission::Wait => drop(tokio::time::timeout(RETRY_DELAY, changed).await),
             }
         };
-        // Leaves the group on an error or on cancellation.
-        let guard = GroupGuard { coherence: self, key, id, armed: true };
-        if let Some((mutation, nodes)) = holders {
-            self.invalidate_holders(key, mutation, nodes).await;
+        // Releases the intent on an error or on cancellation.
+        let guard = AdmissionGuard { coherence: self, key, id, armed: true };
+        if let Some(pending) = pending {
+            self.invalidate_holders(key, pending).await;
         }
         // A delegation may have been registered in between. The intent now prevents new ones.
         if !self.recall_delegations(key, request.writer, &mut confirmed, deadline).await {
@@ -231,33 +227,27 @@ impl Coherence {
         loop {
             let changed = self.changed.notified();
             let now = self.now();
-            let can_proceed = {
-                let inner = self.inner.read();
-                inner.groups.can_proceed(&inner.owner, key, now)
-            };
-            match can_proceed {
-                Some(true) => {
+            let readiness = self.inner.read().owner.readiness(key, now);
+            match readiness {
+                Readiness::Ready => {
                     guard.disarm();
                     return Ok(id);
                 }
-                Some(false) => return Err(Refusal::NotOwner),
-                None if Instant::now() >= deadline => return Err(Refusal::Busy),
-                None => drop(tokio::time::timeout(RETRY_DELAY, changed).await),
+                Readiness::NotOwner => return Err(Refusal::NotOwner),
+                Readiness::Invalidating if Instant::now() >= deadline => return Err(Refusal::Busy),
+                Readiness::Invalidating => drop(tokio::time::timeout(RETRY_DELAY, changed).await),
             }
         }
     }
 
     /// Sends invalidations to grant holders until each has acknowledged or lost its peer lease.
-    pub(super) async fn invalidate_holders(&self, key: FileKey, mutation: MutationId, nodes: Vec<NodeId>) {
-        let invalidations = nodes.into_iter().map(|node| async move {
+    pub(super) async fn invalidate_holders(&self, key: FileKey, pending: PendingInvalidation) {
+        let PendingInvalidation { mutation, holders } = pending;
+        let invalidations = holders.into_iter().map(|node| async move {
             while self.inner.read().owner.waits_for(mutation, node) {
                 let response = self.call(node, &Message::Recall { file: key }, RPC_TIMEOUT).await;
                 if response == Ok(Response::Done) {
-                    let mut inner = self.inner.write();
-                    if inner.owner.acknowledged(mutation, node) {
-                        inner.groups.mark_ready(mutation);
-                    }
-                    drop(inner);
+                    self.inner.write().owner.acknowledged(mutation, node);
                     self.changed.notify_waiters();
                 } else {
                     self.wait_to_retry().await;
@@ -267,14 +257,10 @@ impl Coherence {
         futures_util::future::join_all(invalidations).await;
     }
 
-    /// Removes a write intent from its group. Returns whether this node has owned the object throughout.
-    pub(super) fn leave_group(&self, key: FileKey, id: IntentId) -> bool {
+    /// Releases an intent from [`Coherence::acquire_local`]. Returns whether this node has owned the object throughout.
+    pub(super) fn release_local(&self, key: FileKey, id: IntentId) -> bool {
         let now = self.now();
-        let is_valid = {
-            let mut inner = self.inner.write();
-            let Inner { owner, groups, .. } = &mut *inner;
-            groups.leave(owner, key, id, now)
-        };
+        let is_valid = self.inner.write().owner.remove_intent(key, id, now);
         self.changed.notify_waiters();
         is_valid
     }
@@ -315,7 +301,7 @@ impl Coherence {
         if let Some(cache) = self.export_cache(&intent.export) {
             cache.change_ends(&intent.object, intent.ticket, after);
         }
-        Some(self.leave_group(intent.key, intent.id))
+        Some(self.release_local(intent.key, intent.id))
     }
 
     /// Sends a request about a write intent to a peer. If no response arrives, also because of cancellation or a change
@@ -359,7 +345,7 @@ impl Coherence {
             cache.change_ends(&intent.object, ticket, after);
         }
         match intent.location.take() {
-            Some(IntentLocation::Local(id)) => self.leave_group(intent.key, id),
+            Some(IntentLocation::Local(id)) => self.release_local(intent.key, id),
             Some(IntentLocation::Remote(node, id)) => {
                 let after = after.cloned().map(Box::new);
                 let request = FileRequest::Release { hold: id, object: intent.object, after };
@@ -390,24 +376,24 @@ impl Drop for RetractGuard<'_> {
     }
 }
 
-/// Guard that leaves a group on drop unless it was disarmed.
-struct GroupGuard<'a> {
+/// Guard that releases an admitted intent on drop unless it was disarmed.
+struct AdmissionGuard<'a> {
     coherence: &'a Coherence,
     key: FileKey,
     id: IntentId,
     armed: bool,
 }
 
-impl GroupGuard<'_> {
+impl AdmissionGuard<'_> {
     fn disarm(mut self) {
         self.armed = false;
     }
 }
 
-impl Drop for GroupGuard<'_> {
+impl Drop for AdmissionGuard<'_> {
     fn drop(&mut self) {
         if self.armed {
-            self.coherence.leave_group(self.key, self.id);
+            self.coherence.release_local(self.key, self.id);
         }
     }
 }
@@ -420,7 +406,7 @@ impl Drop for WriteIntent {
                 cache.change_ends(&self.object, ticket, None);
             }
             if let Some(IntentLocation::Local(id)) = self.location {
-                self.coherence.leave_group(self.key, id);
+                self.coherence.release_local(self.key, id);
             }
             let mut inner = self.coherence.inner.write();
             inner.owner.writer_mut().end(self.number);

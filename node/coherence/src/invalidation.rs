@@ -27,8 +27,8 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    coherence::{Coherence, Inner, RETRY_DELAY, RPC_TIMEOUT, Route},
-    mutation_groups::{Admission, IntentRequest},
+    coherence::{Coherence, RETRY_DELAY, RPC_TIMEOUT, Route},
+    owner::{Admission, IntentRequest},
 };
 
 /// An unreachable grant holder stops serving the file within this time.
@@ -184,19 +184,18 @@ impl Coherence {
             let now = self.now();
             let admission = {
                 let mut inner = self.inner.write();
-                let Inner { owner, groups, .. } = &mut *inner;
-                if !owner.has_grants(file, now) {
+                if !inner.owner.has_grants(file, now) {
                     return Progress::Done;
                 }
-                groups.enter(owner, &request, now)
+                inner.owner.admit_intent(&request, now)
             };
             match admission {
-                Admission::Member(id, holders) => {
-                    if let Some((mutation, nodes)) = holders {
+                Admission::Admitted { id, pending } => {
+                    if let Some(pending) = pending {
                         metrics::counter!("forebay_source_invalidations_total").increment(1);
-                        self.invalidate_holders(file, mutation, nodes).await;
+                        self.invalidate_holders(file, pending).await;
                     }
-                    self.leave_group(file, id);
+                    self.release_local(file, id);
                     return Progress::Done;
                 }
                 Admission::Wait => drop(tokio::time::timeout(RETRY_DELAY, changed).await),

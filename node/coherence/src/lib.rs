@@ -23,7 +23,6 @@ pub mod intent;
 mod invalidation;
 mod last_change;
 pub mod messages;
-mod mutation_groups;
 mod owner;
 mod ownership;
 mod remote_intent;

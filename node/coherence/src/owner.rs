@@ -4,6 +4,8 @@
 //! Neither a grant nor a mutation is accepted without a node lease, for another node's file, or for a moved file before
 //! its former owners have completed the handoff.
 
+mod admission;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -13,6 +15,8 @@ use ahash::HashMap;
 use forebay_meta::state::{FileKey, NodeId};
 use serde::{Deserialize, Serialize};
 
+use self::admission::Intent;
+pub(crate) use self::admission::{Admission, IntentId, IntentRequest, PendingInvalidation, Readiness};
 use super::{DRIFT_MS, PEER_LEASE_MS, last_change::LastChangeTimes, ownership::Ownership, writer::Writer};
 
 /// Maximum number of grants over all holders, at about 200 bytes each. Beyond it, responses carry no grant.
@@ -102,6 +106,7 @@ struct FileState {
     mutation: Option<MutationId>,
 }
 
+/// The period in which a file has no new grants. All concurrent write intents on the file share it.
 #[derive(Clone, Debug)]
 struct Mutation {
     file: FileKey,
@@ -109,6 +114,7 @@ struct Mutation {
     ready: bool,
     /// Another node may have owned the file since the mutation began.
     moved: bool,
+    intents: Vec<Intent>,
 }
 
 /// One node's state as a file owner.
@@ -136,6 +142,7 @@ pub struct Owner {
     grants: usize,
     next_incarnation: u64,
     next_mutation: u64,
+    next_intent: u64,
     /// The number of handovers of delegation records in progress.
     handovers: u32,
 }
@@ -162,6 +169,7 @@ impl Owner {
             grants: 0,
             next_incarnation: incarnation,
             next_mutation: 1,
+            next_intent: 1,
             handovers: 0,
         }
     }
@@ -419,7 +427,8 @@ impl Owner {
         let has_lease = |holder: &&NodeId| self.leases.get(holder).is_some_and(|lease| now < lease.until);
         let waiting: BTreeSet<NodeId> = state.holders.iter().filter(has_lease).copied().collect();
         let holders: Vec<NodeId> = waiting.iter().copied().collect();
-        self.mutations.insert(id, Mutation { file, ready: waiting.is_empty(), waiting, moved: false });
+        self.mutations
+            .insert(id, Mutation { file, ready: waiting.is_empty(), waiting, moved: false, intents: Vec::new() });
         if holders.is_empty() { BeginOutcome::Ready(id) } else { BeginOutcome::Recall(id, holders) }
     }
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use forebay_meta::state::{FileKey, NodeId, NodeRecord, NodeState};
 use forebay_vfs::ObjectId;
 
-use super::{INTENT_TIMEOUT_MS, PEER_LEASE_MS, mutation_groups::IntentId};
+use super::{INTENT_TIMEOUT_MS, PEER_LEASE_MS, owner::IntentId};
 
 /// Time after which another node's write intent expires.
 pub const INTENT_TIMEOUT: Duration = Duration::from_millis(INTENT_TIMEOUT_MS);
@@ -30,7 +30,7 @@ impl RemoteIntentId {
 
 /// Another node's write intent on an object that this node owns.
 pub(super) struct RemoteIntent {
-    /// Its ID within its group.
+    /// Its ID at this file owner.
     pub(super) id: IntentId,
     pub(super) key: FileKey,
     pub(super) export: String,
