@@ -36,8 +36,8 @@ use tokio_util::sync::CancellationToken;
 use super::{
     DRIFT_MS, Grant, GrantHolder, GrantRequest, Heartbeat, Owner, RingHistory, TICK_MS,
     delegation::{Registry, RingTransition},
+    intent::{INTENT_TIMEOUT, RemoteIntent, RemoteIntentId, RemoteIntentRequest},
     messages::{FileRequest, Message, NameResolution, Response},
-    remote_intent::{INTENT_TIMEOUT, RemoteIntent, RemoteIntentId},
 };
 #[doc(hidden)]
 pub use crate::compat::coherence::*;
@@ -460,15 +460,8 @@ impl Coherence {
             }
             Message::Of { export, epoch, question: request } => match *request {
                 FileRequest::Hold { object, number, hold: intent, names } => {
-                    self.acquire_for_peer(
-                        RemoteIntentId { node: from, number: intent },
-                        epoch,
-                        &export,
-                        object,
-                        number,
-                        names,
-                    )
-                    .await
+                    let id = RemoteIntentId { node: from, number: intent };
+                    self.acquire_for_peer(&export, RemoteIntentRequest { id, epoch, object, number, names }).await
                 }
                 FileRequest::Release { hold: intent, after, .. } => Response::HoldReleased(
                     self.release_for_peer(RemoteIntentId { node: from, number: intent }, after.as_deref()),

@@ -25,7 +25,6 @@ mod last_change;
 pub mod messages;
 mod owner;
 mod ownership;
-mod remote_intent;
 mod ring_history;
 pub mod shared_intent;
 mod stamp;
