@@ -4,6 +4,7 @@
 //! [`files`]. Storage is reached only through a [`Volume`](forebay_vfs::volume::Volume).
 
 pub mod balance;
+mod cluster_node;
 pub mod cluster_state;
 mod compat;
 mod connection_load;

@@ -5,6 +5,7 @@
 mod failover;
 pub mod fencing;
 mod groups;
+mod services;
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -24,14 +25,11 @@ use forebay_proto::{
     limits::{OPERATIONS_MAX, RECORD_MAX},
     nfs4::{ClientId, SessionId, Status, Verifier},
 };
-use forebay_vfs::delegation::DelegationRegistry;
 use parking_lot::Mutex;
 
+use self::services::{ClusterServices, SecurityServices};
 use crate::{
-    cluster_state::{devices::Devices, locks::SharedLocks, replay_witness::ReplayWitness},
-    encryption::{Encryption, Links},
     files::{Delegations, Export, Namespace, namespace::NamespaceError, opened::Opened},
-    kerberos::Kerberos,
     metrics::NfsMetrics,
     state::{
         Now,
@@ -118,20 +116,11 @@ pub struct Server {
     pub(crate) quotas: Quotas,
     /// The queue of new lock waiters.
     pub(crate) lock_waiters: OnceLock<tokio::sync::mpsc::Sender<Waiter>>,
-    /// In a cluster: the shared locks.
-    shared_locks: OnceLock<Arc<SharedLocks>>,
-    /// In a cluster: the records of non-idempotent calls, which survive this node's failure.
-    replay_witness: OnceLock<Arc<ReplayWitness>>,
-    /// In a cluster: the delegation registry.
-    delegation_registry: OnceLock<Arc<dyn DelegationRegistry>>,
-    /// In a cluster: the pNFS data servers.
-    devices: OnceLock<Arc<Devices>>,
-    encryption: OnceLock<Arc<Encryption>>,
-    kerberos: OnceLock<Arc<Kerberos>>,
+    /// Empty on a standalone node.
+    pub(crate) cluster: ClusterServices,
+    security: SecurityServices,
     /// The cache of this machine's name service.
     pub users: LazyLock<Users>,
-    /// In a cluster: the TLS configuration of relay links.
-    links: OnceLock<Links>,
     /// Removed clients whose records are still in the metadata store.
     pending_removal: Mutex<BTreeSet<ClientId>>,
     /// Clients being adopted. The metadata store assigns them to this node before they are in its tables.
@@ -166,7 +155,8 @@ impl Server {
         Self::start_at(exports, metadata, options, metrics, Home { node: NODE, epoch })
     }
 
-    /// Like [`Server::start`], with the node ID and the existing boot epoch in `home`.
+    /// Like [`Server::start`], with the node ID and the existing boot epoch in `home`. The server is standalone
+    /// until [`Server::into_cluster_node`] consumes it.
     ///
     /// # Errors
     ///
@@ -218,14 +208,9 @@ impl Server {
             free_space: FreeSpaceCache::default(),
             quotas: Quotas::default(),
             lock_waiters: OnceLock::new(),
-            shared_locks: OnceLock::new(),
-            replay_witness: OnceLock::new(),
-            delegation_registry: OnceLock::new(),
-            devices: OnceLock::new(),
-            encryption: OnceLock::new(),
-            kerberos: OnceLock::new(),
+            cluster: ClusterServices::default(),
+            security: SecurityServices::default(),
             users: LazyLock::new(Users::default),
-            links: OnceLock::new(),
             pending_removal: Mutex::default(),
             adopting: Mutex::default(),
             started: Instant::now(),
@@ -236,81 +221,9 @@ impl Server {
         })
     }
 
-    /// Enables cluster-wide locks.
-    pub fn share_locks(&self, locks: Arc<SharedLocks>) {
-        // Called once, before the node serves.
-        let _ = self.shared_locks.set(locks);
-    }
-
-    /// The cluster-wide locks, or `None` on a standalone node.
-    pub fn shared_locks(&self) -> Option<&Arc<SharedLocks>> {
-        self.shared_locks.get()
-    }
-
-    /// Enables recording non-idempotent calls at another node.
-    pub fn set_replay_witness(&self, replay_witness: Arc<ReplayWitness>) {
-        // Called once, before the node serves.
-        let _ = self.replay_witness.set(replay_witness);
-    }
-
-    /// The cluster's records of non-idempotent calls, or `None` on a standalone node.
-    pub fn replay_witness(&self) -> Option<&Arc<ReplayWitness>> {
-        self.replay_witness.get()
-    }
-
-    /// Enables the cluster's delegation registry.
-    pub fn share_delegations(&self, registry: Arc<dyn DelegationRegistry>) {
-        // Called once, before the node serves.
-        let _ = self.delegation_registry.set(registry);
-    }
-
-    /// The delegation registry, or `None` on a standalone node.
-    pub fn delegation_registry(&self) -> Option<&Arc<dyn DelegationRegistry>> {
-        self.delegation_registry.get()
-    }
-
     /// Whether clients keep their state across a failover without reclaiming it.
     pub fn adopts_clients(&self) -> bool {
         self.options.failover != Failover::Reclaim
-    }
-
-    /// Enables pNFS.
-    pub fn share_devices(&self, devices: Arc<Devices>) {
-        // Called once, before the node serves.
-        let _ = self.devices.set(devices);
-        self.namespace.enable_layouts();
-    }
-
-    /// The pNFS data servers, if pNFS is enabled.
-    pub fn devices(&self) -> Option<&Arc<Devices>> {
-        self.devices.get()
-    }
-
-    /// Enables TLS for clients.
-    pub fn offer_encryption(&self, encryption: Arc<Encryption>) {
-        let _ = self.encryption.set(encryption);
-    }
-
-    pub fn encryption(&self) -> Option<&Arc<Encryption>> {
-        self.encryption.get()
-    }
-
-    /// Enables Kerberos authentication.
-    pub fn accept_kerberos(&self, kerberos: Arc<Kerberos>) {
-        let _ = self.kerberos.set(kerberos);
-    }
-
-    pub fn kerberos(&self) -> Option<&Arc<Kerberos>> {
-        self.kerberos.get()
-    }
-
-    /// Sets the TLS configuration of relay links.
-    pub fn encrypt_links(&self, links: Links) {
-        let _ = self.links.set(links);
-    }
-
-    pub(crate) fn links(&self) -> Option<&Links> {
-        self.links.get()
     }
 
     /// The node ID and boot epoch that identify this process as a home node.
@@ -393,8 +306,7 @@ impl Server {
     /// reclaiming, and opens with a `deny` mode, since other opens are not known yet. After a restore from backup it
     /// blocks all clients.
     pub fn in_grace_for(&self, client: &ClientShared, deny: bool) -> bool {
-        self.in_grace()
-            && (deny || !client.reclaim_complete() || self.shared_locks().is_none() || self.awaits_unrecorded)
+        self.in_grace() && (deny || !client.reclaim_complete() || !self.is_clustered() || self.awaits_unrecorded)
     }
 
     /// Returns the number of clients that may still reclaim, and the milliseconds of grace left.
@@ -419,7 +331,7 @@ impl Server {
     /// DELAY: the metadata store is unavailable.
     pub async fn release_unreclaimed(&self, client: ClientId) -> Result<(), Status> {
         // In a cluster always propose, because this replica may lag behind even this node's own proposals.
-        let reserves = self.shared_locks().is_some()
+        let reserves = self.is_clustered()
             || self.plane.read(|state| {
                 let record = state.clients.client(client.0);
                 let awaited = record.is_some_and(|record| record.reclaim_until_ms.is_some());
@@ -471,8 +383,7 @@ impl Server {
             // Remove the record before others can use the client's files, so that it cannot reclaim them after a crash.
             // Skip unrecorded clients, which are the majority, because a proposal waits for the disk.
             let recorded: Vec<u64> = self.plane.read(|state| {
-                let may_be_recorded =
-                    |client: &u64| self.shared_locks().is_some() || state.clients.is_recorded(*client);
+                let may_be_recorded = |client: &u64| self.is_clustered() || state.clients.is_recorded(*client);
                 batch.iter().map(|client| client.0).filter(may_be_recorded).collect()
             });
             let is_removed = match recorded[..] {
@@ -517,7 +428,7 @@ impl Server {
     ///
     /// DELAY: the metadata store is unavailable.
     pub async fn client_record(&self, owner: &[u8]) -> Result<Option<ClientRecord>, Status> {
-        if self.shared_locks().is_none() {
+        if !self.is_clustered() {
             // On a standalone node the local replica is always current.
             return Ok(self.plane.read(|state| state.clients.of_owner(owner).cloned()));
         }
@@ -531,7 +442,7 @@ impl Server {
     ///
     /// DELAY: the metadata store is unavailable.
     pub async fn is_recorded(&self, client: ClientId) -> Result<bool, Status> {
-        if self.shared_locks().is_none() || self.plane.read(|state| state.clients.is_recorded(client.0)) {
+        if !self.is_clustered() || self.plane.read(|state| state.clients.is_recorded(client.0)) {
             return Ok(true);
         }
         let result = self.plane.read_linearizable(|state| state.clients.is_recorded(client.0)).await;
@@ -620,7 +531,7 @@ impl Server {
     /// knowing, and only its new home node can tell whether its lease has expired.
     async fn is_unclaimed(&self, client: ClientId) -> bool {
         let is_awaited = || self.clients.lock().owner(client).is_some() || self.may_arrive(client);
-        if self.shared_locks().is_none() || !self.may_mutate() || is_awaited() {
+        if !self.is_clustered() || !self.may_mutate() || is_awaited() {
             return false;
         }
         let me = self.home().node;
@@ -644,7 +555,7 @@ impl Server {
         // A client that is still expected is not in the table yet, and its state is reserved for it.
         let is_expected = clients.owner(client).is_none() && self.may_arrive(client);
         // In a cluster it may be at another node.
-        let is_local = clients.owner(client).is_some() || self.shared_locks().is_none();
+        let is_local = clients.owner(client).is_some() || !self.is_clustered();
         let is_expired = is_local && !is_expected && clients.is_expired(client, self.lease_ms(), self.now());
         if is_expired {
             clients.remove(client);
@@ -665,7 +576,7 @@ impl Server {
         }
         // Without a node lease, other nodes may be adopting the clients.
         if self.may_mutate() {
-            if self.shared_locks().is_some() {
+            if self.is_clustered() {
                 // A migration that seemed to fail may have been committed after all.
                 self.drop_migrated_clients();
             }

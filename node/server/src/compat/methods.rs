@@ -27,8 +27,8 @@ use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
 
 use crate::{
-    cluster_state::{devices::Devices, replay_witness::ReplayWitness},
-    encryption::{TlsIdentity, WrongNames},
+    cluster_state::{devices::Devices, locks::SharedLocks, replay_witness::ReplayWitness},
+    encryption::{Links, TlsIdentity, WrongNames},
     files::{
         Caller, Export, ExportObject, ExportOptions, Namespace,
         export::DenyReason,
@@ -260,9 +260,24 @@ impl Context<'_> {
 
 #[doc(hidden)]
 impl Server {
-    #[deprecated(note = "use `set_replay_witness`")]
+    #[deprecated(note = "use `into_cluster_node`")]
+    pub fn share_locks(&self, locks: Arc<SharedLocks>) {
+        let _ = self.cluster.locks.set(locks);
+    }
+
+    #[deprecated(note = "use `into_cluster_node`")]
     pub fn tell_duplicates(&self, replay_witness: Arc<ReplayWitness>) {
-        self.set_replay_witness(replay_witness);
+        let _ = self.cluster.replay_witness.set(replay_witness);
+    }
+
+    #[deprecated(note = "use `into_cluster_node`")]
+    pub fn share_delegations(&self, registry: Arc<dyn DelegationRegistry>) {
+        let _ = self.cluster.delegation_registry.set(registry);
+    }
+
+    #[deprecated(note = "use `into_cluster_node`")]
+    pub fn encrypt_links(&self, links: Links) {
+        let _ = self.cluster.links.set(links);
     }
 
     #[deprecated(note = "use `replay_witness`")]

@@ -43,7 +43,7 @@ const DIGEST_BYTES: usize = 512;
 /// Handles one RPC record.
 pub async fn handle(server: &Arc<Server>, relay: &Relay, record: bytes::Bytes) -> Outcome {
     // In a cluster the record may have to be relayed unchanged.
-    let raw = server.shared_locks().map(|_| record.clone());
+    let raw = server.is_clustered().then(|| record.clone());
     let length = record.len();
     let call = match Call::decode(Reader::new(record)) {
         Ok(call) => call,
@@ -174,7 +174,7 @@ async fn compound(server: &Arc<Server>, relay: &Relay, received: ReceivedCall) -
     let ReceivedCall { call, whole: raw, length } = received;
     let xid = call.header.xid;
     // In a cluster a call that was unwrapped from RPCSEC_GSS here may also have to be relayed.
-    let unwrapped = (raw.is_none() && server.shared_locks().is_some()).then(|| call.arguments.rest());
+    let unwrapped = (raw.is_none() && server.is_clustered()).then(|| call.arguments.rest());
     let mut reader = call.arguments;
     let Ok(header) = CompoundHeader::decode(&mut reader) else {
         let garbage = ReplyHeader::Accepted(AcceptStatus::GarbageArguments);

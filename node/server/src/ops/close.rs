@@ -12,7 +12,7 @@ pub(crate) fn run_now(cx: &mut Context<'_>, args: &CloseArgs) -> FastResult<Stat
     }
     let closed = {
         let mut files = cx.server.files.of(key);
-        if cx.server.shared_locks().is_some() {
+        if cx.server.is_clustered() {
             // Locks and share reservations must first be released in the metadata store, which `run` does.
             let (_, deny, lockers) = files.of_open(key, client.id, &stateid).ok()?;
             if deny != 0 || !lockers.is_empty() {

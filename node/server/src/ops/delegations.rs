@@ -74,8 +74,7 @@ impl Server {
     /// The delegations that an export's clients may get. A cluster grants none without the delegation registry, or if a
     /// failover would make clients reclaim their state.
     pub(crate) fn delegation_mode(&self, export: &Export) -> Delegations {
-        let survives_failover =
-            self.shared_locks().is_none() || self.delegation_registry().is_some() && self.adopts_clients();
+        let survives_failover = !self.is_clustered() || self.delegation_registry().is_some() && self.adopts_clients();
         let ceiling = if survives_failover { Delegations::On } else { Delegations::Off };
         self.delegations().min(export.options.delegations).min(ceiling)
     }

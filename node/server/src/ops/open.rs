@@ -56,7 +56,7 @@ pub(crate) fn run_now(cx: &mut Context<'_>, args: &OpenArgs) -> FastResult<OpenO
     }
     let request = request(args, &client, &node, &user);
     let key = node.key();
-    if cx.server.shared_locks().is_some() {
+    if cx.server.is_clustered() {
         let (_, denied) = cx.server.files.of(key).open_bits(key, request.client, &request.owner);
         if denied | request.deny != 0 {
             return None;

@@ -1,0 +1,58 @@
+//! Joins the cluster at start-up, and takes the exports from its metadata store.
+
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use forebay_cluster::{
+    membership::{Cluster, NodeOptions},
+    options::ClusterConfig,
+};
+use forebay_meta::{Command, Reply, state::Identity};
+
+use crate::{
+    admin,
+    config::{Config, ExportConfig},
+    fleet::Fleet,
+};
+
+/// Becomes a member of the cluster, before anything is served.
+pub(super) async fn join(
+    cluster: ClusterConfig,
+    config: &Config,
+    fleet: Option<&Fleet>,
+) -> anyhow::Result<Arc<Cluster>> {
+    let cache_bytes = config.cache.store_bytes.unwrap_or(config.cache.ram).max(config.cache.ram);
+    let seeds = cluster.group.and_then(|port| Some(fleet?.seeds(port)));
+    let options = NodeOptions { data_dir: config.data_dir.clone(), nfs: config.listen, cache_bytes, seeds, cluster };
+    let identity =
+        |cluster: uuid::Uuid| Identity { cluster: cluster.to_string(), handle_key: uuid::Uuid::new_v4().into_bytes() };
+    let cluster = Cluster::start(options, identity).await?;
+    admin::upgrade::advertise(&cluster);
+    Ok(cluster)
+}
+
+/// Replaces the configured exports with the cluster's. If the cluster has none, proposes the configured ones first.
+pub(super) async fn with_cluster_exports(cluster: &Cluster, config: Config) -> anyhow::Result<Config> {
+    let read = || cluster.plane.read_linearizable(|state| state.exports.iter().next().is_none());
+    if read().await.context("cannot read the exports from the metadata store")? {
+        for export in &config.exports {
+            admin::upgrade::check_options(&cluster.plane, export).map_err(anyhow::Error::msg)?;
+            let command = Command::PutExport { name: export.name.clone(), record: export.to_record() };
+            if let Reply::Refused(reason) = cluster.plane.propose(command).await? {
+                tracing::warn!(export = %export.name, reason, "the cluster rejected this node's configured export");
+            }
+        }
+    }
+    let records: Vec<_> = cluster
+        .plane
+        .read(|state| state.exports.iter().map(|(name, record)| (name.to_owned(), record.clone())).collect());
+    if records.is_empty() {
+        tracing::warn!("the cluster has no exports; add one with: forebay export add /data=nfs://filer/data");
+    }
+    for own in config.exports.iter().filter(|own| !records.contains(&(own.name.clone(), own.to_record()))) {
+        tracing::warn!(export = %own.name, "ignoring configured export: it does not match the cluster's exports");
+    }
+    // Skip records that cannot be parsed. `Exports` logs them when it applies the table.
+    let exports = records.iter().filter_map(|(name, record)| ExportConfig::of_record(name, record).ok()).collect();
+    Ok(Config { exports, ..config })
+}

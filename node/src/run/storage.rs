@@ -1,0 +1,47 @@
+//! Opens the cache and the remote sources, and makes the cache available to other nodes.
+
+use std::sync::Arc;
+
+use forebay_cache::handoff::HandoffReceiver;
+use forebay_cluster::{control::ThisNode, membership::Cluster};
+use forebay_coherence::coherence::Coherence;
+use forebay_meta::state::Identity;
+
+use crate::{
+    config::Config,
+    encryption,
+    source::{
+        cluster_budget,
+        network::{ClusterServices, RemoteSources},
+    },
+};
+
+/// Opens the cache, and in a cluster starts the coherence protocol. Sources are connected when their exports are
+/// opened.
+pub(super) async fn open(
+    config: &Config,
+    identity: &Identity,
+    cluster: Option<&Cluster>,
+) -> anyhow::Result<Arc<RemoteSources>> {
+    let services = cluster.map(|cluster| ClusterServices {
+        me: cluster.me,
+        coherence: Coherence::begin(cluster),
+        chunks: cluster.peers.clone(),
+    });
+    let network = Arc::new(RemoteSources::open(&config.exports, &config.cache, identity, services.as_ref()).await?);
+    if let Some(authorities) = &config.source_authorities {
+        network.set_tls_config(encryption::source_config(Some(authorities))?);
+    }
+    Ok(network)
+}
+
+/// Starts sharing the sources' budgets, serving chunks, and receiving the chunks of draining nodes.
+pub(super) fn serve_peers(cluster: &Cluster, network: &Arc<RemoteSources>) {
+    cluster.run(cluster_budget::run(ThisNode::clone(cluster), network.clone()));
+    if let Some(chunks) = network.chunks() {
+        cluster.serve_chunks(chunks);
+    }
+    if let (Some(cache), Some(coherence)) = (network.cache(), network.coherence()) {
+        HandoffReceiver::begin(cluster, coherence.clone(), cache.clone());
+    }
+}

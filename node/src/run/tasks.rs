@@ -1,0 +1,122 @@
+//! The background tasks of a node, which are stopped by cancelling and then joining them.
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use forebay_cluster::NodeLease;
+use forebay_server::{
+    balance,
+    files::handle_collector,
+    ops::{layouts, recalls},
+    server::Server,
+};
+use metrics_exporter_prometheus::PrometheusHandle;
+use tokio::{net::TcpListener, sync::watch};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use super::backups;
+use crate::{
+    admin::{self, AdminState},
+    config::Config,
+    encryption, portmapper,
+};
+
+/// Interval between checks of client leases and the grace period.
+const TICK: Duration = Duration::from_secs(2);
+/// Interval between checks for clients that other nodes have adopted.
+const MIGRATION_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a drain waits for background tasks.
+const TASK_STOP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Ticks between sweeps of cached descriptors. A sweep calls `statx` on each.
+const SWEEP_TICKS: u64 = 5;
+
+/// The admin API and the periodic work. They continue during a drain, until the NFS listener has stopped.
+#[derive(Debug)]
+pub(super) struct BackgroundTasks {
+    stop: CancellationToken,
+    tracker: TaskTracker,
+}
+
+impl BackgroundTasks {
+    /// Spawns the tasks for the components in `state`. `nfs` is the address at which NFS is served.
+    pub(super) fn start(config: &Config, state: AdminState, admin_listener: TcpListener, nfs: SocketAddr) -> Self {
+        let tasks = Self { stop: CancellationToken::new(), tracker: TaskTracker::new() };
+        let AdminState { server, metrics, cluster, exports, backup, .. } = state.clone();
+        if let Some(exports) = exports {
+            tasks.spawn_until_stopped(async move { exports.run().await });
+        }
+        tasks.tracker.spawn(admin::serve(admin_listener, state, tasks.stop.clone()));
+        tasks.tracker.spawn(tick(server.clone(), metrics, tasks.stop.clone()));
+        tasks.spawn_until_stopped(recalls::watch(server.clone()));
+        let collected = server.clone();
+        tasks.spawn_until_stopped(async move { handle_collector::run(&collected.namespace).await });
+        if let Some((offered, tls)) = server.encryption().cloned().zip(config.tls.clone()) {
+            tasks.spawn_until_stopped(encryption::reload_on_change(offered, tls, encryption::RELOAD_INTERVAL));
+        }
+        if config.nfs3 {
+            tasks.tracker.spawn(portmapper::register(nfs, tasks.stop.clone()));
+        }
+        if let Some(cluster) = cluster {
+            tasks.tracker.spawn(follow_clients(server.clone(), cluster.lease.clone(), tasks.stop.clone()));
+            tasks.spawn_until_stopped(layouts::recall_on_ring_change(server.clone()));
+            tasks.spawn_until_stopped(balance::run(server.clone()));
+        }
+        if let Some(backup) = backup {
+            tasks.spawn_until_stopped(backup.run(backups::targets(config, &server)));
+        }
+        tasks
+    }
+
+    /// Spawns a task that does not watch the token itself, and may be dropped at any await.
+    fn spawn_until_stopped(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.tracker.spawn(self.stop.clone().run_until_cancelled_owned(task));
+    }
+
+    /// Cancels all tasks, and waits for them for a limited time.
+    pub(super) async fn stop(&self) {
+        self.stop.cancel();
+        self.tracker.close();
+        // A sweep that is stuck on a failed disk must not block shutdown.
+        if tokio::time::timeout(TASK_STOP_TIMEOUT, self.tracker.wait()).await.is_err() {
+            tracing::warn!("background tasks did not stop in time; a disk may be unresponsive");
+        }
+    }
+}
+
+/// Drops clients that the metadata store has assigned to other nodes, which happens if this node was considered failed.
+/// Also passes node lease renewals to the server.
+async fn follow_clients(server: Arc<Server>, mut lease: watch::Receiver<Option<NodeLease>>, stop: CancellationToken) {
+    loop {
+        tokio::select! {
+            () = tokio::time::sleep(MIGRATION_POLL_INTERVAL) => server.drop_migrated_clients(),
+            Ok(()) = lease.changed() => {
+                let current = *lease.borrow_and_update();
+                if let Some(NodeLease { sent, valid }) = current {
+                    server.on_lease_renewed(sent, valid).await;
+                }
+            }
+            () = stop.cancelled() => return,
+        }
+    }
+}
+
+async fn tick(server: Arc<Server>, metrics: PrometheusHandle, stop: CancellationToken) {
+    let mut interval = tokio::time::interval(TICK);
+    for number in 1.. {
+        tokio::select! {
+            _ = interval.tick() => {}
+            () = stop.cancelled() => return,
+        }
+        tokio::select! {
+            () = server.tick() => {}
+            () = stop.cancelled() => return,
+        }
+        if number % SWEEP_TICKS == 0 {
+            let server = server.clone();
+            // Closing files may block on the disk.
+            if tokio::task::spawn_blocking(move || server.sweep()).await.is_err() {
+                tracing::error!("the periodic sweep of file descriptors failed (this is a bug)");
+            }
+        }
+        metrics.run_upkeep();
+    }
+}
