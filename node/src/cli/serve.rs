@@ -8,6 +8,7 @@ use std::{
 
 use forebay_cluster::join::JoinError;
 use forebay_telemetry::trace::log::LogFormat;
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::{
@@ -218,7 +219,27 @@ pub struct Arguments {
 pub fn run(arguments: Arguments) -> anyhow::Result<()> {
     super::log("info", arguments.log_format);
     let file = arguments.config.as_deref().map(FileConfig::read).transpose()?.unwrap_or_default();
-    let flags = Overrides {
+    let config = Config::resolve(file, overrides(arguments))?;
+    raise_file_limit();
+    // Drop the capability before any thread starts, so that quotas and reserved blocks apply to clients' writes.
+    if let Err(error) = source::local::drop_resource_capability() {
+        tracing::warn!(%error, "cannot drop CAP_SYS_RESOURCE; clients may exceed disk quotas");
+    }
+    let metrics = PrometheusBuilder::new().install_recorder()?;
+    let is_local = |export: &ExportConfig| matches!(export.source, SourceConfig::Local(_));
+    let runtime = super::runtime(config.exports.iter().any(is_local))?;
+    let result = runtime.block_on(serve(config, metrics));
+    // A call on a dead disk cannot be cancelled; its thread must not hold up the exit.
+    runtime.shutdown_timeout(std::time::Duration::from_millis(500));
+    result.map_err(|error| match error.downcast_ref() {
+        Some(JoinError::Forgotten(_)) => restart(&error),
+        _ => error,
+    })
+}
+
+/// The flags that override the configuration file.
+fn overrides(arguments: Arguments) -> Overrides {
+    Overrides {
         listen: arguments.listen,
         admin: arguments.admin,
         admin_token_file: arguments.admin_token_file,
@@ -264,65 +285,52 @@ pub fn run(arguments: Arguments) -> anyhow::Result<()> {
             tls_sources: arguments.tls_sources,
         },
         keytab: arguments.keytab,
-    };
-    let mut config = Config::resolve(file, flags)?;
-    raise_file_limit();
-    // Drop the capability before any thread starts, so that quotas and reserved blocks apply to clients' writes.
-    if let Err(error) = source::local::drop_resource_capability() {
-        tracing::warn!(%error, "cannot drop CAP_SYS_RESOURCE; clients may exceed disk quotas");
     }
-    let metrics = metrics_exporter_prometheus::PrometheusBuilder::new().install_recorder()?;
-    let is_local = |export: &ExportConfig| matches!(export.source, SourceConfig::Local(_));
-    let runtime = super::runtime(config.exports.iter().any(is_local))?;
-    let result = runtime.block_on(async {
-        let mut terminate = signal(SignalKind::terminate())?;
-        let mut interrupt = signal(SignalKind::interrupt())?;
-        // Joining a cluster has no timeout, so signals must be able to interrupt it.
-        let fleet = tokio::select! {
-            fleet = Fleet::start(config.cluster.as_mut()) => fleet?,
-            _ = terminate.recv() => return Ok(()),
-            _ = interrupt.recv() => return Ok(()),
-        };
-        let started = tokio::select! {
-            started = run::start(config, metrics, fleet.clone()) => Some(started?),
-            _ = terminate.recv() => return Ok(()),
-            _ = interrupt.recv() => return Ok(()),
-            _ = until_terminating(fleet.as_ref()) => None,
-        };
-        let Some(mut node) = started else {
-            tracing::info!("instance is terminating before the node has joined the cluster");
-            return finish_lifecycle(fleet, &mut terminate, &mut interrupt).await;
-        };
-        let (health, cluster) = (node.health.clone(), node.cluster.clone());
-        let removed = async {
-            match &cluster {
-                Some(cluster) => cluster.until_removed().await,
-                None => std::future::pending().await,
-            }
-        };
-        tokio::select! {
-            _ = terminate.recv() => tracing::info!("received SIGTERM; draining"),
-            _ = interrupt.recv() => tracing::info!("received SIGINT; draining"),
-            () = health.drain_requested() => tracing::info!("drain requested"),
-            left = until_terminating(fleet.as_ref()) => if let Some(left) = left { node.limit_drain(left) },
-            removed = removed => {
-                node.close_metadata().await;
-                return Err(removed.into());
-            }
-            reason = node.failed() => {
-                node.close_metadata().await;
-                anyhow::bail!("{reason}");
-            }
+}
+
+/// Starts the node, waits for a reason to stop, and drains it.
+async fn serve(mut config: Config, metrics: PrometheusHandle) -> anyhow::Result<()> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    // Joining a cluster has no timeout, so signals must be able to interrupt it.
+    let fleet = tokio::select! {
+        fleet = Fleet::start(config.cluster.as_mut()) => fleet?,
+        _ = terminate.recv() => return Ok(()),
+        _ = interrupt.recv() => return Ok(()),
+    };
+    let started = tokio::select! {
+        started = run::start(config, metrics, fleet.clone()) => Some(started?),
+        _ = terminate.recv() => return Ok(()),
+        _ = interrupt.recv() => return Ok(()),
+        _ = until_terminating(fleet.as_ref()) => None,
+    };
+    let Some(mut node) = started else {
+        tracing::info!("instance is terminating before the node has joined the cluster");
+        return finish_lifecycle(fleet, &mut terminate, &mut interrupt).await;
+    };
+    let (health, cluster) = (node.health.clone(), node.cluster.clone());
+    let removed = async {
+        match &cluster {
+            Some(cluster) => cluster.until_removed().await,
+            None => std::future::pending().await,
         }
-        node.drain().await;
-        finish_lifecycle(fleet, &mut terminate, &mut interrupt).await
-    });
-    // A call on a dead disk cannot be cancelled; its thread must not hold up the exit.
-    runtime.shutdown_timeout(std::time::Duration::from_millis(500));
-    result.map_err(|error| match error.downcast_ref() {
-        Some(JoinError::Forgotten(_)) => restart(&error),
-        _ => error,
-    })
+    };
+    tokio::select! {
+        _ = terminate.recv() => tracing::info!("received SIGTERM; draining"),
+        _ = interrupt.recv() => tracing::info!("received SIGINT; draining"),
+        () = health.drain_requested() => tracing::info!("drain requested"),
+        left = until_terminating(fleet.as_ref()) => if let Some(left) = left { node.limit_drain(left) },
+        removed = removed => {
+            node.close_metadata().await;
+            return Err(removed.into());
+        }
+        reason = node.failed() => {
+            node.close_metadata().await;
+            anyhow::bail!("{reason}");
+        }
+    }
+    node.drain().await;
+    finish_lifecycle(fleet, &mut terminate, &mut interrupt).await
 }
 
 /// Re-executes the program with the same arguments, as a supervisor would. Returns only on failure.
