@@ -25,7 +25,7 @@ struct AdoptionGuard<'a> {
 
 impl Drop for AdoptionGuard<'_> {
     fn drop(&mut self) {
-        self.server.adopting.lock().remove(&self.client);
+        self.server.lifecycle.lock().end_adoption(self.client);
     }
 }
 
@@ -52,13 +52,13 @@ impl Server {
     pub fn drop_migrated_clients(&self) {
         let (mut migrated, home) = (self.clients.lock().ids(), self.home());
         // Include the clients whose records could not be removed in time.
-        migrated.extend(self.pending_removal.lock().iter());
+        migrated.extend(self.lifecycle.lock().pending_removals());
         self.plane.read(|state| {
             migrated.retain(|client| state.clients.client(client.0).is_some_and(|record| record.home != home));
         });
         for client in migrated {
             tracing::warn!(client = client.0, "client adopted by another node");
-            self.pending_removal.lock().remove(&client);
+            self.lifecycle.lock().end_removal(client);
             self.drop_migrated(client);
         }
     }
@@ -66,7 +66,7 @@ impl Server {
     /// Whether the metadata store assigns a client to this node that is not in its tables. That happens if the leader
     /// fails between committing a migration and replying.
     pub fn is_assigned_here(&self, record: &ClientRecord) -> bool {
-        record.home == self.home() && !self.pending_removal.lock().contains(&ClientId(record.clientid))
+        record.home == self.home() && !self.lifecycle.lock().is_pending_removal(ClientId(record.clientid))
     }
 
     /// Adopts an orphaned client with its state. This takes one write to the metadata store, which fences the former
@@ -90,7 +90,7 @@ impl Server {
             record.filter(|_| state.locks.previous_clientid(client.0).is_none()).cloned()
         });
         let Some(record) = record else { return Ok(()) };
-        if !self.adopting.lock().insert(client) {
+        if !self.lifecycle.lock().begin_adoption(client) {
             // Another call of this client is already adopting it.
             while self.is_adopting(client) {
                 tokio::time::sleep(ADOPTION_POLL_INTERVAL).await;
@@ -139,7 +139,7 @@ impl Server {
 
     /// Whether a client is being adopted at this moment.
     pub fn is_adopting(&self, client: ClientId) -> bool {
-        self.adopting.lock().contains(&client)
+        self.lifecycle.lock().is_adopting(client)
     }
 
     /// Migrates a client away: finishes its running calls, marks it in the metadata store as free for adoption, and

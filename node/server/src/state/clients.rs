@@ -24,7 +24,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Now, StateKey};
+pub use super::migration::MigrationState;
+use super::{Now, StateKey, migration::Migration};
 #[doc(hidden)]
 pub use crate::compat::clients::*;
 use crate::encryption::owner_suffix;
@@ -67,16 +68,6 @@ impl ClientPrincipal {
         let both = u64::from_be_bytes(bytes.try_into().ok()?);
         Some(Self { flavor: (both >> 32) as u32, uid: both as u32 })
     }
-}
-
-/// A client's migration state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MigrationState {
-    Here,
-    /// The client is migrating. Running calls finish, and no new ones start.
-    Leaving,
-    /// The client has migrated, and its connections are closed.
-    Gone,
 }
 
 /// What a client's software may safely cache under a write delegation.
@@ -131,9 +122,7 @@ pub struct ClientShared {
     pub mark: Option<Box<[u8]>>,
     /// A hash of its client owner, which survives restarts of the client and of this node.
     pub digest: u64,
-    migration: watch::Sender<MigrationState>,
-    /// Whether `migration` is [`MigrationState::Here`], cached because every call checks it.
-    is_local: AtomicBool,
+    migration: Migration,
 }
 
 /// A client's pNFS state.
@@ -157,6 +146,27 @@ const LAYOUT_BACKOFF_MS: u64 = 300_000;
 const LAYOUT_FAILURES_MAX: usize = 1_024;
 
 impl ClientShared {
+    /// The state of a new client that may not reclaim.
+    fn new(id: ClientId, owner: &[u8], capabilities: DelegationCapabilities, now: Now) -> Self {
+        Self {
+            id,
+            renewed: AtomicU64::new(now.0),
+            last_call: Default::default(),
+            reclaim_complete: AtomicBool::new(false),
+            may_reclaim: false,
+            taken_over: false,
+            failed_over_at: None,
+            layouts: Layouts::default(),
+            revoked: AtomicU32::new(0),
+            needs_test: AtomicBool::new(false),
+            is_unreachable: AtomicBool::new(false),
+            ahead: capabilities,
+            mark: owner_suffix(owner),
+            digest: xxh3_64(owner),
+            migration: Migration::here(),
+        }
+    }
+
     /// Counts a new layout, and returns the `seqid` of its stateid.
     pub fn next_layout(&self) -> u32 {
         self.layouts.granted.fetch_add(1, Ordering::Relaxed).wrapping_add(1)
@@ -267,7 +277,7 @@ impl ClientShared {
 
     /// The client's migration state.
     pub fn migration(&self) -> MigrationState {
-        if self.is_local.load(Ordering::Acquire) { MigrationState::Here } else { *self.migration.borrow() }
+        self.migration.get()
     }
 
     /// Subscribes to the migration state.
@@ -289,21 +299,11 @@ impl ClientShared {
 
     /// Cancels a migration, unless it has completed.
     pub fn cancel_migration(&self) {
-        self.migration.send_if_modified(|state| {
-            let was_leaving = *state == MigrationState::Leaving;
-            if was_leaving {
-                *state = MigrationState::Here;
-                self.is_local.store(true, Ordering::Release);
-            }
-            was_leaving
-        });
+        self.migration.cancel();
     }
 
     pub fn set_migration(&self, state: MigrationState) {
-        self.migration.send_modify(|current| {
-            *current = state;
-            self.is_local.store(state == MigrationState::Here, Ordering::Release);
-        });
+        self.migration.set(state);
     }
 
     /// Records RECLAIM_COMPLETE. Returns `false` if it was already recorded.
@@ -434,24 +434,8 @@ impl Clients {
         self.next = Some(self.next + 1).filter(|next| *next < 1 << CAPABILITY_BIT).ok_or(Status::ServerFault)?;
         // Copy the key, because a slice would keep the request's whole record in memory.
         let owner = Bytes::copy_from_slice(request.owner);
-        let shared = ClientShared {
-            id,
-            renewed: AtomicU64::new(now.0),
-            last_call: Default::default(),
-            reclaim_complete: AtomicBool::new(false),
-            may_reclaim: request.may_reclaim,
-            taken_over: false,
-            failed_over_at: None,
-            layouts: Layouts::default(),
-            revoked: AtomicU32::new(0),
-            needs_test: AtomicBool::new(false),
-            is_unreachable: AtomicBool::new(false),
-            ahead: request.ahead,
-            mark: owner_suffix(request.owner),
-            digest: xxh3_64(request.owner),
-            migration: watch::Sender::new(MigrationState::Here),
-            is_local: AtomicBool::new(true),
-        };
+        let shared =
+            ClientShared { may_reclaim: request.may_reclaim, ..ClientShared::new(id, &owner, request.ahead, now) };
         let client = Client {
             shared: Arc::new(shared),
             owner: owner.clone(),
@@ -484,12 +468,8 @@ impl Clients {
         }
         let owner = Bytes::copy_from_slice(&record.owner.0);
         let shared = ClientShared {
-            id,
-            renewed: AtomicU64::new(now.0),
-            last_call: Default::default(),
             // An adopted client has nothing to reclaim.
             reclaim_complete: AtomicBool::new(true),
-            may_reclaim: false,
             taken_over: true,
             // After a graceful migration no call is unanswered.
             failed_over_at: (record.home != Home::NONE).then_some(now),
@@ -500,14 +480,7 @@ impl Clients {
                 not_before: Now(now.0.saturating_add(RECALL_DELAY_MS)),
                 ..Layouts::default()
             },
-            revoked: AtomicU32::new(0),
-            needs_test: AtomicBool::new(false),
-            is_unreachable: AtomicBool::new(false),
-            ahead: caps.with_id_bits(id),
-            mark: owner_suffix(&record.owner.0),
-            digest: xxh3_64(&record.owner.0),
-            migration: watch::Sender::new(MigrationState::Here),
-            is_local: AtomicBool::new(true),
+            ..ClientShared::new(id, &owner, caps.with_id_bits(id), now)
         };
         let client = Client {
             shared: Arc::new(shared),
@@ -531,7 +504,7 @@ impl Clients {
         self.clients.get(&id).map(|client| &client.shared)
     }
 
-    /// Returns and clears the clients that were [marked for migration](ClientShared::miss).
+    /// Returns and clears the clients that were [marked for migration](ClientShared::mark_unreachable).
     pub(crate) fn take_unreachable(&self) -> Vec<ClientId> {
         let all = self.clients.values().map(|client| &client.shared);
         all.filter(|client| client.is_unreachable.swap(false, Ordering::Relaxed)).map(|client| client.id).collect()
