@@ -124,7 +124,7 @@ async fn read_as_data_server(cx: &Context<'_>, node: ExportObject, args: &ReadAr
     let node = ExportObject { export: Arc::new(node.export.with_options(options)), ..node };
     ops::write_delegation::flush(cx, &node).await?;
     let request = four::read::ReadArgs { stateid: Stateid::ANONYMOUS, offset: args.offset, count: args.count };
-    let (data, eof) = ops::read::read_authorized(cx, ops::regular(&node)?, &request).await?;
+    let ops::read::ReadData { data, eof } = ops::read::read_authorized(cx, ops::regular(&node)?, &request).await?;
     cx.server.metrics.straight_bytes.increment(data.len() as u64);
     cx.server.metrics.read_bytes.increment(data.len() as u64);
     Ok(ReadOk { attributes: None, count: data.len() as u32, eof, data: Opaque::new(data).ok_or(Status::ServerFault)? })

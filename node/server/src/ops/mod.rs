@@ -20,7 +20,6 @@ pub mod getattr;
 pub mod getfh;
 pub(crate) mod holder;
 pub mod io_advise;
-pub(crate) mod large_read;
 pub mod layouts;
 pub mod link;
 pub mod lock;

@@ -1,4 +1,11 @@
-//! READ (RFC 8881 §18.22).
+//! READ (RFC 8881 §18.22), and the reading for READ_PLUS and NFSv3.
+//!
+//! A COMPOUND tries `run_now` first, and then `run_out_of_line`, which does not assemble large data in one buffer.
+//! [`run`] always returns the data in its result.
+//!
+//! Invariants: a result whose data is in `Context::out_of_line` ends with an empty opaque, which the encoder fills.
+//! Otherwise the data is empty only at the end of the file or for a count of 0, because clients treat any other empty
+//! reply as an I/O error.
 
 use bytes::Bytes;
 use forebay_proto::{
@@ -11,27 +18,59 @@ use forebay_proto::{
 };
 use forebay_telemetry::trace;
 
-use super::{Context, FastResult, authorize, authorize_now, layouts, regular};
+use super::{Context, FastResult, OutOfLine, authorize, authorize_now, layouts, regular};
 use crate::{files::ExportObject, load::ResultCharge};
 
 /// From this size on, copying a local file's data takes longer than handing the read to another thread.
-pub(super) const OFFLOAD_BYTES: u32 = 128 << 10;
+const OFFLOAD_BYTES: u32 = 128 << 10;
+pub(super) const PAGE: usize = 4096;
+
+/// The result of a read, in one buffer.
+#[derive(Debug)]
+pub(crate) struct ReadData {
+    pub(crate) data: Bytes,
+    pub(crate) eof: bool,
+}
+
+/// The result of a read, in one buffer for each chunk.
+struct ReadPieces {
+    pieces: Vec<Bytes>,
+    eof: bool,
+}
+
+impl ReadPieces {
+    fn concat(self) -> ReadData {
+        ReadData { data: self.pieces.concat().into(), eof: self.eof }
+    }
+}
+
+/// How a reply encodes data that is all zeros.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Zeros {
+    AsData,
+    /// Data that may be all zeros has to be returned inline, where the caller can examine it.
+    AsHole,
+}
 
 pub(crate) fn run_now(cx: &Context<'_>, args: &ReadArgs) -> FastResult<ReadOk> {
     Some(data_now(cx, args)?.and_then(build_reply))
+}
+
+pub(crate) async fn run_out_of_line(cx: &mut Context<'_>, args: &ReadArgs) -> Result<ReadOk, Status> {
+    build_reply(data_out_of_line(cx, args, Zeros::AsData).await?)
 }
 
 pub async fn run(cx: &Context<'_>, args: &ReadArgs) -> Result<ReadOk, Status> {
     build_reply(data(cx, args).await?)
 }
 
-pub(super) fn build_reply((data, eof): (Bytes, bool)) -> Result<ReadOk, Status> {
+fn build_reply(ReadData { data, eof }: ReadData) -> Result<ReadOk, Status> {
     let data = Opaque::new(data).ok_or(Status::ServerFault)?;
     Ok(ReadOk { eof, data })
 }
 
 /// Like [`data`], if the data is cached and small enough to be returned inline.
-pub(super) fn data_now(cx: &Context<'_>, args: &ReadArgs) -> FastResult<(Bytes, bool)> {
+pub(super) fn data_now(cx: &Context<'_>, args: &ReadArgs) -> FastResult<ReadData> {
     let node = cx.file().and_then(regular).ok()?;
     if args.offset >= layouts::FILE_SIZE_MIN
         && node.export.options.allows_layouts()
@@ -45,22 +84,51 @@ pub(super) fn data_now(cx: &Context<'_>, args: &ReadArgs) -> FastResult<(Bytes, 
         return None;
     }
     match authorize_now(cx, node, &args.stateid, open::ACCESS_READ)? {
-        Ok(()) => node.read_now(args.offset, count as usize).map(|read| read.map_err(Status::from)),
+        Ok(()) => {
+            let read = node.read_now(args.offset, count as usize)?;
+            Some(read.map(|(data, eof)| ReadData { data, eof }).map_err(Status::from))
+        }
         Err(status) => Some(Err(status)),
     }
 }
 
 /// The number of bytes to read. A short read is always allowed, and the reply must fit the session's limit.
-pub(super) fn count(cx: &Context<'_>, args: &ReadArgs) -> u32 {
+fn count(cx: &Context<'_>, args: &ReadArgs) -> u32 {
     args.count.min(PAYLOAD_MAX).min(cx.payload_room())
 }
 
-/// Authorizes a read, and returns the data and the EOF flag. The data is empty only at the end of the file or for a
-/// count of 0, because clients treat any other empty reply as an I/O error.
-pub(super) async fn data(cx: &Context<'_>, args: &ReadArgs) -> Result<(Bytes, bool), Status> {
+/// Authorizes a read, and returns its data inline.
+pub(super) async fn data(cx: &Context<'_>, args: &ReadArgs) -> Result<ReadData, Status> {
     let node = regular(cx.file()?)?;
     authorize(cx, node, &args.stateid, open::ACCESS_READ).await?;
     read_authorized(cx, node, args).await
+}
+
+/// Like [`data`], but puts large data in `cx.out_of_line`, as several chunks or as a local file's pages. The returned
+/// data is then empty.
+pub(super) async fn data_out_of_line(cx: &mut Context<'_>, args: &ReadArgs, zeros: Zeros) -> Result<ReadData, Status> {
+    let node = regular(cx.file()?)?;
+    authorize(cx, node, &args.stateid, open::ACCESS_READ).await?;
+    let count = count(cx, args) as usize;
+    let is_large = count >= OFFLOAD_BYTES as usize;
+    let detects_holes = zeros == Zeros::AsHole;
+    let first = if node.volume().is_local() { IO_MAX as usize } else { to_boundary(args.offset) };
+    let (out_of_line, eof) = if is_large && count > first {
+        let read = read_pieces(cx, node, args.offset, count).await?;
+        if detects_holes && read.pieces.iter().all(|piece| is_zeros(piece)) {
+            return Ok(read.concat());
+        }
+        (OutOfLine::Pieces(read.pieces), read.eof)
+    } else if is_large
+        && cx.may_pipe
+        && let Some((piped, eof)) = node.volume().read_pages(&node.file, args.offset, count, detects_holes).await
+    {
+        (OutOfLine::Piped(piped), eof)
+    } else {
+        return read_authorized(cx, node, args).await;
+    };
+    cx.out_of_line = Some(out_of_line);
+    Ok(ReadData { data: Bytes::new(), eof })
 }
 
 /// Like [`data`], for a read that is already authorized.
@@ -68,41 +136,36 @@ pub(crate) async fn read_authorized(
     cx: &Context<'_>,
     node: &ExportObject,
     args: &ReadArgs,
-) -> Result<(Bytes, bool), Status> {
+) -> Result<ReadData, Status> {
     let count = count(cx, args);
     if count > IO_MAX {
-        let (pieces, eof) = read_pieces(cx, node, args.offset, count as usize).await?;
-        return Ok((pieces.concat().into(), eof));
+        return read_pieces(cx, node, args.offset, count as usize).await.map(ReadPieces::concat);
     }
-    if count < OFFLOAD_BYTES || !node.volume().is_local() {
-        return node.read(cx.caller, args.offset, count as usize).await;
-    }
-    // Read in another task, so that the connection's task keeps sending earlier replies.
-    let (node, caller, offset) = (node.clone(), cx.caller.clone(), args.offset);
-    let reading = async move { node.read(&caller, offset, count as usize).await };
-    let reading = tokio::spawn(trace::propagate(reading));
-    reading.await.map_err(|_| Status::ServerFault)?
+    let (data, eof) = if count < OFFLOAD_BYTES || !node.volume().is_local() {
+        node.read(cx.caller, args.offset, count as usize).await?
+    } else {
+        // Read in another task, so that the connection's task keeps sending earlier replies.
+        let (node, caller, offset) = (node.clone(), cx.caller.clone(), args.offset);
+        let reading = async move { node.read(&caller, offset, count as usize).await };
+        let reading = tokio::spawn(trace::propagate(reading));
+        reading.await.map_err(|_| Status::ServerFault)??
+    };
+    Ok(ReadData { data, eof })
 }
 
 /// The number of bytes from `offset` to the end of its chunk.
-pub(super) fn to_boundary(offset: u64) -> usize {
+fn to_boundary(offset: u64) -> usize {
     (u64::from(IO_MAX) - offset % u64::from(IO_MAX)) as usize
 }
 
-/// Reads chunk by chunk, and returns the separate pieces and the EOF flag. An error after the first piece results in a
-/// short read.
-pub(super) async fn read_pieces(
-    cx: &Context<'_>,
-    node: &ExportObject,
-    offset: u64,
-    count: usize,
-) -> Result<(Vec<Bytes>, bool), Status> {
+/// Reads chunk by chunk. An error after the first piece results in a short read.
+async fn read_pieces(cx: &Context<'_>, node: &ExportObject, offset: u64, count: usize) -> Result<ReadPieces, Status> {
     let (mut pieces, mut length, mut charge) = (Vec::new(), 0, ResultCharge::default());
     loop {
         let at = offset + length as u64;
         let wanted = (count - length).min(to_boundary(at));
         let (piece, eof) = match node.read(cx.caller, at, wanted).await {
-            Err(_) if length > 0 => return Ok((pieces, false)),
+            Err(_) if length > 0 => return Ok(ReadPieces { pieces, eof: false }),
             read => read?,
         };
         length += piece.len();
@@ -110,7 +173,12 @@ pub(super) async fn read_pieces(
         let is_last = eof || piece.len() < wanted || length == count;
         pieces.push(piece);
         if is_last {
-            return Ok((pieces, eof));
+            return Ok(ReadPieces { pieces, eof });
         }
     }
+}
+
+pub(super) fn is_zeros(data: &[u8]) -> bool {
+    const ZEROS: [u8; PAGE] = [0; PAGE];
+    data.chunks(PAGE).all(|page| *page == ZEROS[..page.len()])
 }
