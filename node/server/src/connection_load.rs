@@ -16,7 +16,7 @@ use tokio::sync::OnceCell;
 use crate::{
     files::{Export, export::ExportId},
     load::{CALL_BYTES_MAX, CALLS_IN_FLIGHT_CONGESTED, CALLS_IN_FLIGHT_MAX, is_congested},
-    state::fair_share::{Class, Pool, Share},
+    state::fair_share::{Claim, Class, Pool, Share},
 };
 
 /// Smaller calls do not count against the connection's buffer.
@@ -94,14 +94,15 @@ impl<'a> Admission<'a> {
         load.record_use(export);
         let (calls, calls_max) = slots.unwrap_or((&load.calls, CALLS_IN_FLIGHT_MAX));
         let claims = [
-            Some((calls, 1, calls_max)),
-            (self.bytes > SMALL_CALL).then_some((&load.bytes, self.bytes, SHARED_BYTES)),
-            (!is_mutation && is_congested()).then_some((&load.congested_reads, 1, CALLS_IN_FLIGHT_CONGESTED)),
+            Some((calls, Claim { weight: 1, capacity: calls_max })),
+            (self.bytes > SMALL_CALL).then_some((&load.bytes, Claim { weight: self.bytes, capacity: SHARED_BYTES })),
+            (!is_mutation && is_congested())
+                .then_some((&load.congested_reads, Claim { weight: 1, capacity: CALLS_IN_FLIGHT_CONGESTED })),
         ];
         let (class, mut shares) = (Class { export: export.id(), is_mutation }, [None, None, None]);
         for (share, claim) in shares.iter_mut().zip(claims) {
-            let Some((pool, weight, capacity)) = claim else { continue };
-            *share = pool.acquire(class, (weight, capacity), || load.is_contended()).await;
+            let Some((pool, claim)) = claim else { continue };
+            *share = pool.acquire(class, claim, || load.is_contended()).await;
             if share.is_none() {
                 self.is_refused = true;
                 return Err(Status::Delay);

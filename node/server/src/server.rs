@@ -1,7 +1,7 @@
 //! The server that all connections share: the NFS state tables, the namespace and the clock.
 //!
-//! Invariants: no lock is held across an await. The lock order is clients, sessions, files. No other lock is
-//! taken under that of `lifecycle` or `grace`.
+//! Invariants: no lock is held across an await. The lock order is clients, sessions, files. The locks of `lifecycle`
+//! and `grace` come last.
 
 mod clients;
 mod failover;

@@ -112,8 +112,8 @@ impl HandleCodec {
 
     /// Decodes a read capability and its period of issue. Returns `None` for any other handle or a wrong MAC.
     pub fn decode_capability(&self, handle: &Bytes) -> Option<(Parsed, u16)> {
-        let (kind, fsid, rest) = self.verify(handle)?;
-        let (period, rest) = rest.split_first_chunk::<PERIOD_BYTES>()?;
+        let Verified { kind, fsid, payload } = self.verify(handle)?;
+        let (period, rest) = payload.split_first_chunk::<PERIOD_BYTES>()?;
         let kind =
             (kind & READ_CAPABILITY != 0).then_some(kind & !READ_CAPABILITY).filter(|kind| *kind != KIND_PSEUDO)?;
         Some((parse(kind, fsid, rest)?, u16::from_be_bytes(*period)))
@@ -121,16 +121,30 @@ impl HandleCodec {
 
     /// Fails with BADHANDLE for anything that was not encoded with this key.
     pub fn decode(&self, handle: &Bytes) -> Result<Parsed, Status> {
-        self.verify(handle).and_then(|(kind, fsid, rest)| parse(kind, fsid, rest)).ok_or(Status::BadHandle)
+        self.verify(handle)
+            .and_then(|Verified { kind, fsid, payload }| parse(kind, fsid, payload))
+            .ok_or(Status::BadHandle)
     }
 
-    /// Verifies the MAC, and returns the kind, the fsid index and the payload.
-    fn verify<'a>(&self, handle: &'a Bytes) -> Option<(u8, u32, &'a [u8])> {
+    /// Verifies the version and the MAC.
+    fn verify<'a>(&self, handle: &'a Bytes) -> Option<Verified<'a>> {
         let (body, mac) = handle.split_at_checked(handle.len().checked_sub(MAC)?)?;
         let (header, rest) = body.split_at_checked(HEADER)?;
         let is_valid = header[0] == VERSION && mac == self.hasher.hash(body).to_be_bytes();
-        is_valid.then(|| (header[1], u32::from_be_bytes([header[2], header[3], header[4], header[5]]), rest))
+        is_valid.then(|| Verified {
+            kind: header[1],
+            fsid: u32::from_be_bytes([header[2], header[3], header[4], header[5]]),
+            payload: rest,
+        })
     }
+}
+
+/// The parts of a filehandle whose MAC is valid.
+struct Verified<'a> {
+    kind: u8,
+    /// The file system index.
+    fsid: u32,
+    payload: &'a [u8],
 }
 
 fn parse(kind: u8, fsid: u32, rest: &[u8]) -> Option<Parsed> {

@@ -232,10 +232,12 @@ impl Relay {
                 // This replica knows no home node, but it may be lagging.
                 Route::Local => is_current = server.plane.catch_up().await.is_ok() || began.elapsed() > ROUTE_TIMEOUT,
                 Route::Remote(..) if self.is_relayed() => return Routed::Answered(refusal(record)),
-                Route::Remote(node, address) => match self.forward(server, subject, (node, address), record).await {
-                    Some(reply) => return Routed::Answered(reply),
-                    None => tokio::time::sleep(RETRY_DELAY).await,
-                },
+                Route::Remote(node, address) => {
+                    match self.forward(server, subject, Target { node, address }, record).await {
+                        Some(reply) => return Routed::Answered(reply),
+                        None => tokio::time::sleep(RETRY_DELAY).await,
+                    }
+                }
                 Route::Orphaned(client) => match server.adopt(client).await {
                     // The client was not adopted and has to reclaim, which the reply from this node tells it.
                     Ok(()) if matches!(locate(server, subject), Route::Orphaned(_)) => return Routed::Here,
@@ -272,7 +274,7 @@ impl Relay {
         &self,
         server: &Arc<Server>,
         subject: RoutingKey<'_>,
-        (node, address): (NodeId, SocketAddr),
+        Target { node, address }: Target,
         record: &Bytes,
     ) -> Option<Encoded> {
         let client = self.origin();
@@ -281,7 +283,7 @@ impl Relay {
         let is_vouched = is_vouched(record);
         let links = server.links().filter(|_| client.tls.is_some() || is_vouched);
         let key = (address, links.is_some());
-        let link = self.link(server, (node, address), &client, links).await?;
+        let link = self.link(server, Target { node, address }, &client, links).await?;
         let home_changed = async {
             while matches!(locate(server, subject), Route::Remote(_, current) if current == address) {
                 tokio::time::sleep(HOME_CHECK_INTERVAL).await;
@@ -320,11 +322,11 @@ impl Relay {
     async fn link(
         &self,
         server: &Server,
-        to: (NodeId, SocketAddr),
+        to: Target,
         client: &Client,
         tls_links: Option<&Links>,
     ) -> Option<Arc<Connection>> {
-        let (mut links, key) = (self.links.lock().await, (to.1, tls_links.is_some()));
+        let (mut links, key) = (self.links.lock().await, (to.address, tls_links.is_some()));
         if let Some(link) = links.get(&key) {
             return Some(link.clone());
         }
@@ -413,10 +415,18 @@ fn verify_claim(server: &Server, challenge: &[u8], arguments: &mut Reader, is_en
     Some(Client { address, tls: is_encrypted.then(|| TlsIdentity::new(lines)) })
 }
 
+/// The node to which a call is relayed.
+#[derive(Clone, Copy)]
+struct Target {
+    node: NodeId,
+    /// The address of its NFS port.
+    address: SocketAddr,
+}
+
 /// Connects to a node's NFS port and performs the relay handshake, over TLS if `tls_links` is given.
 async fn connect(
     server: &Server,
-    (node, address): (NodeId, SocketAddr),
+    Target { node, address }: Target,
     client: &Client,
     tls_links: Option<&Links>,
 ) -> Option<Connection> {

@@ -245,8 +245,12 @@ async fn procedure(cx: &mut Context<'_>, call: &Call) -> (Reply, Status) {
         Call::Mkdir(args) => with_status!(Mkdir, Box::pin(mutations::mkdir(cx, args)).await),
         Call::Symlink(args) => with_status!(Symlink, Box::pin(mutations::symlink(cx, args)).await),
         Call::Mknod(args) => with_status!(Mknod, Box::pin(mutations::mknod(cx, args)).await),
-        Call::Remove(args) => with_status!(Remove, Box::pin(mutations::remove(cx, args, false)).await),
-        Call::Rmdir(args) => with_status!(Rmdir, Box::pin(mutations::remove(cx, args, true)).await),
+        Call::Remove(args) => {
+            with_status!(Remove, Box::pin(mutations::remove(cx, args, mutations::Removal::Remove)).await)
+        }
+        Call::Rmdir(args) => {
+            with_status!(Rmdir, Box::pin(mutations::remove(cx, args, mutations::Removal::Rmdir)).await)
+        }
         Call::Rename(args) => with_status!(Rename, Box::pin(mutations::rename(cx, args)).await),
         Call::Link(args) => with_status!(Link, Box::pin(mutations::link(cx, args)).await),
         Call::ReadDir(args) => with_status!(ReadDir, Box::pin(readdir::read_dir(cx, args)).await),

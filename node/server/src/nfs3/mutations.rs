@@ -166,11 +166,18 @@ pub async fn mknod(cx: &mut Context<'_>, args: &MknodArgs) -> Outcome<Created, W
     make(cx, &args.place, kind, attrs).await
 }
 
-/// REMOVE, or RMDIR if `directories`: NFSv4 has one operation for both.
-pub async fn remove(cx: &mut Context<'_>, args: &DirOpArgs, directories: bool) -> Outcome<WccData, WccData> {
+/// The two NFSv3 procedures that remove a name. NFSv4 has one operation for both.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Removal {
+    Remove,
+    Rmdir,
+}
+
+/// REMOVE and RMDIR.
+pub async fn remove(cx: &mut Context<'_>, args: &DirOpArgs, removal: Removal) -> Outcome<WccData, WccData> {
     let directory =
         resolve_to_mutate(cx, &args.directory).await.map_err(|status| failed(status, WccData::default()))?;
-    let removed = match check_kind(cx, &directory, &args.name, directories).await {
+    let removed = match check_kind(cx, &directory, &args.name, removal).await {
         Ok(()) => ops::remove::run(cx, &four::remove::RemoveArgs { name: args.name.clone() }).await.map(|_| ()),
         Err(status) => Err(status),
     };
@@ -179,13 +186,13 @@ pub async fn remove(cx: &mut Context<'_>, args: &DirOpArgs, directories: bool) -
     removed.map(|()| change).map_err(|status| failed(status, change))
 }
 
-/// Checks that a name resolves to a directory if and only if `directories`. A failed lookup is left to the removal.
-async fn check_kind(cx: &Context<'_>, directory: &Node, name: &[u8], directories: bool) -> Result<(), Status> {
+/// Checks that a name resolves to a directory if and only if it is for RMDIR. A failed lookup is left to the removal.
+async fn check_kind(cx: &Context<'_>, directory: &Node, name: &[u8], removal: Removal) -> Result<(), Status> {
     let Node::File(directory) = directory else { return Ok(()) };
     let name = names::validate(name)?;
     match directory.lookup(cx.caller, name).await.map(|found| found.kind() == FileKind::Directory) {
-        Ok(false) if directories => Err(Status::NotDir),
-        Ok(true) if !directories => Err(Status::IsDir),
+        Ok(false) if removal == Removal::Rmdir => Err(Status::NotDir),
+        Ok(true) if removal == Removal::Remove => Err(Status::IsDir),
         _ => Ok(()),
     }
 }

@@ -37,19 +37,39 @@ fn name_bytes(name: &[u8]) -> usize {
     4 + name.len().next_multiple_of(4)
 }
 
-/// Returns the cookie for the source's entries, and the space left for them after `.` and `..`.
-fn begin(cx: &Context<'_>, (cookie, verifier): (u64, [u8; 8]), count: u32, dot: usize) -> Result<(u64, usize), Status> {
+/// Where the source's entries begin.
+struct Start {
+    cookie: u64,
+    /// The bytes left for them after `.` and `..`.
+    space: usize,
+}
+
+/// The entry for `.` or `..`.
+struct Dot {
+    fileid: u64,
+    cookie: u64,
+    name: Filename,
+}
+
+/// The entries of one reply.
+struct Page<T> {
+    entries: Vec<T>,
+    eof: bool,
+}
+
+/// Validates a request for `count` bytes, of which `.` and `..` take `dot` bytes each.
+fn begin(cx: &Context<'_>, cookie: u64, verifier: [u8; 8], count: u32, dot: usize) -> Result<Start, Status> {
     if cookie != 0 && verifier != VERIFIER {
         return Err(Status::BadCookie);
     }
     let space = (count.min(cx.payload_room()) as usize).checked_sub(REPLY_OVERHEAD).ok_or(Status::TooSmall)?;
     let dots = DOTS.len().saturating_sub(usize::try_from(cookie).unwrap_or(DOTS.len()));
     let space = space.checked_sub(dots * dot).ok_or(Status::TooSmall)?;
-    Ok((if cookie <= DOTS.len() as u64 { 0 } else { cookie }, space))
+    Ok(Start { cookie: if cookie <= DOTS.len() as u64 { 0 } else { cookie }, space })
 }
 
-/// Returns those of `.` and `..` that come after `cookie`, as file ID, cookie and name.
-async fn dots(cx: &Context<'_>, node: &Node, cookie: u64) -> Result<Vec<(u64, u64, Filename)>, Status> {
+/// Returns those of `.` and `..` that come after `cookie`.
+async fn dots(cx: &Context<'_>, node: &Node, cookie: u64) -> Result<Vec<Dot>, Status> {
     if cookie >= DOTS.len() as u64 {
         return Ok(Vec::new());
     }
@@ -67,24 +87,26 @@ async fn dots(cx: &Context<'_>, node: &Node, cookie: u64) -> Result<Vec<(u64, u6
     };
     let both = (1_u64..).zip(DOTS).zip([own, parent]);
     let remaining = both.filter(|((number, _), _)| *number > cookie);
-    Ok(remaining.filter_map(|((number, name), id)| Some((id, number, Opaque::new(name)?))).collect())
+    Ok(remaining
+        .filter_map(|((cookie, name), fileid)| Some(Dot { fileid, cookie, name: Opaque::new(name)? }))
+        .collect())
 }
 
 pub async fn read_dir(cx: &mut Context<'_>, args: &ReadDirArgs) -> Outcome<ReadDirOk, Option<Fattr>> {
     let node = resolve(cx, &args.directory).await.map_err(|status| failed(status, None))?;
     let listed = names(cx, &node, args).await;
     let directory = cached_attributes(cx, &node);
-    let (entries, eof) = listed.map_err(|status| failed(status, directory))?;
+    let Page { entries, eof } = listed.map_err(|status| failed(status, directory))?;
     Ok(ReadDirOk { directory, verifier: VERIFIER, entries: Chain(entries), eof })
 }
 
-async fn names(cx: &Context<'_>, node: &Node, args: &ReadDirArgs) -> Result<(Vec<Entry>, bool), Status> {
+async fn names(cx: &Context<'_>, node: &Node, args: &ReadDirArgs) -> Result<Page<Entry>, Status> {
     // Flag, fileid, name, cookie.
     let size = |name: &[u8]| 4 + 8 + name_bytes(name) + 8;
-    let (cookie, mut space) = begin(cx, (args.cookie, args.verifier), args.count, size(b".."))?;
+    let Start { cookie, mut space } = begin(cx, args.cookie, args.verifier, args.count, size(b".."))?;
     let dots = dots(cx, node, args.cookie).await?;
     let mut entries: Vec<Entry> =
-        dots.into_iter().map(|(fileid, cookie, name)| Entry { fileid, name, cookie }).collect();
+        dots.into_iter().map(|Dot { fileid, cookie, name }| Entry { fileid, name, cookie }).collect();
     let Node::File(directory) = ops::directory_of(node)? else {
         let listed = with_attributes(cx, cookie, space).await?;
         let entry = |entry: four::Entry| {
@@ -96,7 +118,7 @@ async fn names(cx: &Context<'_>, node: &Node, args: &ReadDirArgs) -> Result<(Vec
             }
         };
         entries.extend(listed.entries.into_iter().map(entry));
-        return Ok((entries, listed.eof));
+        return Ok(Page { entries, eof: listed.eof });
     };
     let limits = ListLimits { entries: ENTRIES_MAX, bytes: space };
     let mut sink = |entry: forebay_vfs::DirectoryEntry<_>| {
@@ -110,7 +132,7 @@ async fn names(cx: &Context<'_>, node: &Node, args: &ReadDirArgs) -> Result<(Vec
     if entries.is_empty() && !eof {
         return Err(Status::TooSmall);
     }
-    Ok((entries, eof))
+    Ok(Page { entries, eof })
 }
 
 /// Runs the NFSv4 READDIR. Its entries are never shorter than those of NFSv3, so the result fits.
@@ -130,23 +152,23 @@ pub async fn read_dir_plus(cx: &mut Context<'_>, args: &ReadDirPlusArgs) -> Outc
     let node = resolve(cx, &args.directory).await.map_err(|status| failed(status, None))?;
     let listed = entries(cx, &node, args).await;
     let directory = cached_attributes(cx, &node);
-    let (entries, eof) = listed.map_err(|status| failed(status, directory))?;
+    let Page { entries, eof } = listed.map_err(|status| failed(status, directory))?;
     Ok(ReadDirPlusOk { directory, verifier: VERIFIER, entries: Chain(entries), eof })
 }
 
-async fn entries(cx: &Context<'_>, node: &Node, args: &ReadDirPlusArgs) -> Result<(Vec<EntryPlus>, bool), Status> {
+async fn entries(cx: &Context<'_>, node: &Node, args: &ReadDirPlusArgs) -> Result<Page<EntryPlus>, Status> {
     // As in `names`, plus two flags for the absent attributes and filehandle.
     let dot = 4 + 8 + name_bytes(b"..") + 8 + 4 + 4;
-    let (cookie, space) = begin(cx, (args.cookie, args.verifier), args.max_count, dot)?;
+    let Start { cookie, space } = begin(cx, args.cookie, args.verifier, args.max_count, dot)?;
     let dots = dots(cx, node, args.cookie).await?;
-    let bare_entry = |(fileid, cookie, name)| EntryPlus { fileid, name, cookie, attributes: None, file: None };
+    let bare_entry = |Dot { fileid, cookie, name }| EntryPlus { fileid, name, cookie, attributes: None, file: None };
     let mut entries: Vec<EntryPlus> = dots.into_iter().map(bare_entry).collect();
     let listed = match with_attributes(cx, cookie, space).await {
-        Err(Status::TooSmall) if !entries.is_empty() => return Ok((entries, false)),
+        Err(Status::TooSmall) if !entries.is_empty() => return Ok(Page { entries, eof: false }),
         listed => listed?,
     };
     entries.extend(listed.entries.into_iter().map(entry));
-    Ok((entries, listed.eof))
+    Ok(Page { entries, eof: listed.eof })
 }
 
 fn entry(listed: four::Entry) -> EntryPlus {

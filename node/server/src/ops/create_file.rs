@@ -14,7 +14,7 @@ pub async fn run(cx: &Context<'_>, name: &[u8], how: &CreateHow) -> Result<Expor
     let mark = matches!(how, CreateHow::Guarded(_)).then(|| call.begin_creation()).flatten();
     let found = match open::create(cx, name, how, mark).await {
         Err(Status::Exist) if mark.is_some() && call.has_created(cx, directory, name).await => {
-            open::by_name(cx, name, true).await
+            open::by_name(cx, name, open::Access::Write).await
         }
         created => created,
     };

@@ -120,7 +120,7 @@ pub fn offer_now(cx: &Context<'_>, args: &OpenArgs, node: &ExportObject, user: &
     match choose_kind(cx, args, node) {
         // In a cluster the delegation would have to be registered first.
         Ok(_) if cx.server.delegation_registry().is_some() => refuse(args, NoDelegation::Resource(false)),
-        Ok(kind) => delegate(cx, args, node, (kind, user), 0),
+        Ok(kind) => delegate(cx, args, node, user, kind, 0),
         Err(refusal) => refusal,
     }
 }
@@ -133,7 +133,7 @@ pub async fn offer(cx: &mut Context<'_>, args: &OpenArgs, node: &ExportObject, u
     };
     let limit = if kind == DelegationKind::Write { space_limit(cx, node).await } else { Some(0) };
     let Some(limit) = limit else { return refuse(args, NoDelegation::Resource(false)) };
-    let offered = delegate(cx, args, node, (kind, user), limit);
+    let offered = delegate(cx, args, node, user, kind, limit);
     match offered.stateid() {
         Some(stateid) if !register(cx, node, &stateid).await => refuse(args, NoDelegation::Contention(false)),
         _ => offered,
@@ -188,7 +188,8 @@ fn delegate(
     cx: &Context<'_>,
     args: &OpenArgs,
     node: &ExportObject,
-    (kind, user): (DelegationKind, &Credentials),
+    user: &Credentials,
+    kind: DelegationKind,
     limit: u64,
 ) -> OpenDelegation {
     let is_reclaimed = matches!(args.claim, OpenClaim::Previous(_));
@@ -200,7 +201,7 @@ fn delegate(
         && cached.as_ref().is_some_and(|attrs| attrs.uid == user.uid);
     let granted = match cached {
         Some(attrs) if is_reclaimed || !cx.server.in_grace() => {
-            let granted = grant(cx, node, (kind, user), (limit, delegates_times), attrs.change);
+            let granted = grant(cx, node, user, Terms { kind, space_limit: limit, delegates_times }, attrs.change);
             granted.inspect(|stateid| {
                 let key = node.key();
                 if let Some(watch) = cx.server.files.of(key).write_watch(key, stateid) {
@@ -227,19 +228,34 @@ fn delegate(
     }
 }
 
+/// What a delegation allows its holder.
+#[derive(Clone, Copy)]
+struct Terms {
+    kind: DelegationKind,
+    /// The space limit of a write delegation, in bytes.
+    space_limit: u64,
+    /// The holder maintains the file's timestamps (RFC 9754 §5).
+    delegates_times: bool,
+}
+
+impl Terms {
+    const READ: Self = Self { kind: DelegationKind::Read, space_limit: 0, delegates_times: false };
+}
+
 /// Grants the calling client a delegation of an object whose change attribute is `change`.
 fn grant(
     cx: &Context<'_>,
     node: &ExportObject,
-    (kind, user): (DelegationKind, &Credentials),
-    (limit, delegates_times): (u64, bool),
+    user: &Credentials,
+    terms: Terms,
     change: u64,
 ) -> Result<Stateid, NoDelegation> {
     // A delegation needs a back channel for its recall.
     let session = cx.session().ok().filter(|session| session.back.is_up()).ok_or(NoDelegation::Resource(false))?;
     let key = node.key();
     let (client, user, node) = (session.client.id, user.clone(), node.clone());
-    let request = DelegationRequest { client, user, node, kind, ahead: limit, keeps_times: delegates_times, change };
+    let Terms { kind, space_limit: ahead, delegates_times: keeps_times } = terms;
+    let request = DelegationRequest { client, user, node, kind, ahead, keeps_times, change };
     let granted = cx.server.files.of(key).delegate(key, request, cx.server.now());
     if matches!(granted, Err(NoDelegation::Resource(_))) {
         recalls::recall_oldest(cx.server, client, key);
@@ -266,7 +282,7 @@ pub async fn get_dir_delegation(cx: &mut Context<'_>) -> Result<GetDirDelegation
     let change = node.attributes(cx.caller).await?.change;
     let granted = match cx.server.in_grace() {
         true => Err(NoDelegation::Resource(false)),
-        false => grant(cx, node, (DelegationKind::Read, &cx.credentials(node)), (0, false), change),
+        false => grant(cx, node, &cx.credentials(node), Terms::READ, change),
     };
     let Ok(stateid) = granted else { return Ok(GetDirDelegationOk::Unavailable(false)) };
     if !register(cx, node, &stateid).await {

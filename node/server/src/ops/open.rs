@@ -24,6 +24,13 @@ use crate::{
     },
 };
 
+/// A kind of access to a file's data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Access {
+    Read,
+    Write,
+}
+
 /// The file that an OPEN found or created.
 pub(super) struct Found {
     pub(super) node: ExportObject,
@@ -48,7 +55,7 @@ pub(crate) fn run_now(cx: &mut Context<'_>, args: &OpenArgs) -> FastResult<OpenO
         node.export.writable().ok()?;
     }
     let rights = write_delegation::access_now(cx, &node, &user)?.ok()?;
-    if permits(rights.may, access) != (true, true) {
+    if denied_access(rights.may, access).is_some() {
         return None;
     }
     if delegations::needs_rpc(cx, args, &node) {
@@ -73,7 +80,7 @@ pub(crate) fn run_now(cx: &mut Context<'_>, args: &OpenArgs) -> FastResult<OpenO
     if matches!(delegation, OpenDelegation::None | OpenDelegation::NoneExtended(_)) {
         cx.cached_access = Some(rights);
     }
-    Some(complete(cx, args, unchanged(node, change), (stateid, delegation), user))
+    Some(complete(cx, args, unchanged(node, change), stateid, delegation, user))
 }
 
 pub async fn run(cx: &mut Context<'_>, args: OpenArgs) -> Result<OpenOk, Status> {
@@ -121,7 +128,7 @@ pub async fn run(cx: &mut Context<'_>, args: OpenArgs) -> Result<OpenOk, Status>
         }
     }
     let delegation = delegations::offer(cx, &args, &found.node, &credentials).await;
-    complete(cx, &args, found, (stateid, delegation), credentials)
+    complete(cx, &args, found, stateid, delegation, credentials)
 }
 
 /// Validates the share bits and applies the grace period. Returns the access bits and the client.
@@ -152,7 +159,8 @@ fn complete(
     cx: &mut Context<'_>,
     args: &OpenArgs,
     found: Found,
-    (stateid, delegation): (Stateid, OpenDelegation),
+    stateid: Stateid,
+    delegation: OpenDelegation,
     user: Credentials,
 ) -> Result<OpenOk, Status> {
     open_pin::on_open(cx.server, &found.node, user, args.share_access & open::ACCESS_READ != 0);
@@ -252,18 +260,24 @@ async fn reserve_in_cluster(
     }
 }
 
-/// Whether the requested read and write access are permitted. Unlike with open(2), execute permission allows reading,
-/// because the client must load the program.
-fn permits(rights: AccessMask, access: ShareBits) -> (bool, bool) {
-    let read = access & open::ACCESS_READ == 0 || rights.read || (rights.execute && access == open::ACCESS_READ);
-    (read, access & open::ACCESS_WRITE == 0 || rights.write)
+/// Returns the first of read and write access that is requested and not permitted. Unlike with open(2), execute
+/// permission allows reading, because the client must load the program.
+fn denied_access(rights: AccessMask, access: ShareBits) -> Option<Access> {
+    let may_read = rights.read || (rights.execute && access == open::ACCESS_READ);
+    if access & open::ACCESS_READ != 0 && !may_read {
+        Some(Access::Read)
+    } else if access & open::ACCESS_WRITE != 0 && !rights.write {
+        Some(Access::Write)
+    } else {
+        None
+    }
 }
 
 async fn check_access(cx: &Context<'_>, node: &ExportObject, access: ShareBits) -> Result<(), Status> {
-    match permits(node.access(cx.caller).await?, access) {
-        (true, true) => Ok(()),
-        (true, false) => Err(node.write_denied_status(cx.caller).await),
-        _ => Err(Status::Access),
+    match denied_access(node.access(cx.caller).await?, access) {
+        None => Ok(()),
+        Some(Access::Read) => Err(Status::Access),
+        Some(Access::Write) => Err(node.write_denied_status(cx.caller).await),
     }
 }
 
@@ -273,7 +287,7 @@ async fn find(cx: &Context<'_>, args: &OpenArgs) -> Result<Found, Status> {
         OpenClaim::Null(name) => {
             let name = names::validate(name)?;
             match &args.how {
-                OpenHow::NoCreate => by_name(cx, name, writes).await,
+                OpenHow::NoCreate => by_name(cx, name, if writes { Access::Write } else { Access::Read }).await,
                 OpenHow::Create(how) => create(cx, name, how, None).await,
             }
         }
@@ -296,7 +310,7 @@ async fn find(cx: &Context<'_>, args: &OpenArgs) -> Result<Found, Status> {
         // During a recall, the client registers the opens that it made locally under the delegation.
         OpenClaim::DelegateCurrent(claim) => {
             delegations::check_claim(cx, &claim.stateid)?;
-            by_name(cx, names::validate(&claim.name)?, false).await
+            by_name(cx, names::validate(&claim.name)?, Access::Read).await
         }
         OpenClaim::DelegateCurrentFileHandle(stateid) => {
             delegations::check_claim(cx, stateid)?;
@@ -311,14 +325,14 @@ fn unchanged(node: ExportObject, change: ChangeInfo) -> Found {
     Found { node, changed: None, created: false, change, attributes_set: Bitmap::EMPTY, truncate: false }
 }
 
-pub(super) async fn by_name(cx: &Context<'_>, name: &[u8], writes: bool) -> Result<Found, Status> {
+pub(super) async fn by_name(cx: &Context<'_>, name: &[u8], access: Access) -> Result<Found, Status> {
     let directory = cx.directory()?;
     let namespace = &cx.server.namespace;
     let (found, change) = match directory {
         Node::File(directory) => {
-            let found = match writes {
-                true => directory.lookup_to_write(cx.caller, name).await,
-                false => directory.lookup_to_open(cx.caller, name).await,
+            let found = match access {
+                Access::Write => directory.lookup_to_write(cx.caller, name).await,
+                Access::Read => directory.lookup_to_open(cx.caller, name).await,
             };
             let (file, change) = found?;
             (Node::File(namespace.node(&directory.export, file).await?), change)

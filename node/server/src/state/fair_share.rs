@@ -27,6 +27,14 @@ pub(crate) struct Class {
     pub(crate) is_mutation: bool,
 }
 
+/// A request for part of a pool, in the pool's unit: slots, calls or bytes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Claim {
+    pub(crate) weight: usize,
+    /// The size of the whole pool.
+    pub(crate) capacity: usize,
+}
+
 #[derive(Debug)]
 struct Account {
     class: Class,
@@ -51,12 +59,12 @@ pub(crate) struct Share {
 }
 
 impl Pool {
-    /// Takes `weight` out of `capacity`. A class that is over its limit waits as long as it makes progress and no other
+    /// Takes a share for a claim. A class that is over its limit waits as long as it makes progress and no other
     /// export is in use, which is plain backpressure. `None`: the call is to be answered with DELAY.
     pub(crate) async fn acquire(
         self: &Arc<Self>,
         class: Class,
-        (weight, capacity): (usize, usize),
+        Claim { weight, capacity }: Claim,
         is_contended: impl Fn() -> bool,
     ) -> Option<Share> {
         let mut first_refusal = None;
