@@ -62,7 +62,7 @@ const RETRACT_BACKOFF: Duration = Duration::from_millis(10);
 /// in the background and the outcome counts as unknown.
 #[derive(Debug)]
 pub struct WriteIntent {
-    /// Present until the release begins, which consumes or drops the intent.
+    /// Present until the release has completed, or has moved to the background.
     write: Option<Write>,
     /// What the names resolve to, as far as the file owner has them cached.
     pub names: Vec<NameResolution>,
@@ -161,23 +161,24 @@ impl WriteIntent {
     }
 
     /// Releases the intent and waits for the file owner's confirmation. `after` are the object's post-operation
-    /// attributes, if known.
+    /// attributes, if known. If it is cancelled, the release continues in the background.
     pub async fn release(mut self, after: Option<&FileAttributes>) {
-        if let Some(write) = self.write.take() {
+        if let Some(write) = &mut self.write {
             write.release(after).await;
         }
+        self.write = None;
     }
 }
 
 impl Drop for WriteIntent {
     fn drop(&mut self) {
-        let Some(write) = self.write.take() else { return };
+        let Some(mut write) = self.write.take() else { return };
         // The mutation's future was dropped, so its outcome is unknown. The write lasts until the file owner has
         // learned that, so that no grant is accepted in between.
         if !write.coherence.stop.is_cancelled()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            runtime.spawn(write.release(None));
+            runtime.spawn(async move { write.release(None).await });
         }
     }
 }
@@ -217,16 +218,15 @@ impl Write {
     }
 
     /// Releases the intent, and returns once the current file owner knows of the mutation or coherence has stopped.
-    async fn release(mut self, after: Option<&FileAttributes>) {
+    async fn release(&mut self, after: Option<&FileAttributes>) {
         self.mark_executed();
         let mut is_confirmed = self.release_once(after).await;
         // Ownership may have changed meanwhile, so repeat the invalidation at the current file owner.
         while !is_confirmed && !self.coherence.stop.is_cancelled() {
-            let number = self.coherence.inner.write().holder.begin_mutation(self.key);
+            let number = self.coherence.inner.write().holder.drop_grant(self.key);
             let deadline = Instant::now() + ACQUIRE_TIMEOUT;
             let attempt = Attempt { names: &[], number, cache_knows: false, deadline };
             let is_acquired = self.try_acquire(attempt).await.is_some();
-            self.coherence.inner.write().holder.end_mutation(self.key);
             is_confirmed = is_acquired && self.release_once(None).await;
             if !is_confirmed {
                 self.coherence.wait_to_retry().await;

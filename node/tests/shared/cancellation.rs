@@ -6,13 +6,18 @@ use std::{
 };
 
 use bytes::Bytes;
+use forebay_coherence::coherence::Route;
 use forebay_meta::state::NodeId;
 use forebay_node::source::{
     SourceError,
     cached::{CachedFile, CachedSource, Consistency},
 };
+use futures_util::FutureExt;
 
-use crate::cluster::{Cluster, options, superuser};
+use crate::{
+    cluster::{Cluster, NAME, options, superuser},
+    common::eventually,
+};
 
 const FILES: u64 = 40;
 /// Shorter than the 10 s after which an unreleased write intent expires.
@@ -50,6 +55,21 @@ async fn cancelled_mutations_do_not_block_others() {
         member.cached.write(&by, &found, 0, Bytes::from_static(b"2222"), true).await.unwrap();
         assert!(began.elapsed() < DEADLINE, "a mutation took {:?}", began.elapsed());
     }
+}
+
+/// The file owner must learn of a mutation even if the release that reports it is cancelled.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cancelled_release_continues_until_the_file_owner_confirms_it() {
+    let cluster = Cluster::start(2, options(Consistency::Scratch)).await;
+    let mut nodes = [cluster.node(1), cluster.node(2)].into_iter();
+    let writer = nodes.find(|node| node.coherence.route(node.root.cluster_key()) != Route::Mine).unwrap();
+    let (id, key) = (writer.root.id(), writer.root.cluster_key());
+    let intent = writer.coherence.acquire_intent(NAME, (&id, key), Vec::new(), false).await.unwrap();
+    cluster.net.cut_off(writer.id);
+    assert!(intent.release(None).now_or_never().is_none());
+    assert!(writer.coherence.is_changing(key), "the mutation ended before the file owner knew of it");
+    cluster.net.heal();
+    eventually("the mutation ends", || !writer.coherence.is_changing(key)).await;
 }
 
 /// Renames a file back and forth until `until`, and returns the duration of the slowest rename.
