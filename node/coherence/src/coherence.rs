@@ -25,6 +25,7 @@ use forebay_cluster::{
     NodeLease, View,
     control::{CallError, Control, Handler, Topic},
     membership::Cluster,
+    rpc::{self, Encoding, Rpc, Service},
 };
 use forebay_meta::state::{FileKey, NodeId, NodeState};
 use forebay_proto::cluster::{Ring as Placement, Stripe};
@@ -429,8 +430,19 @@ impl Coherence {
     }
 
     pub(super) async fn call(&self, to: NodeId, message: &Message, timeout: Duration) -> Result<Response, CallError> {
-        let response = self.control.call(to, Topic::Files, message.encode(), timeout).await?;
-        Response::decode(&response).ok_or_else(|| CallError::Unknown("cannot decode the response".into()))
+        rpc::call_with_timeout(&*self.control, to, message, timeout).await
+    }
+
+    /// As [`rpc::call_with_timeout`], but a malformed response is `Ok(None)`. It shows that the node serves the topic,
+    /// which a failed call does not.
+    pub(super) async fn exchange<R: Rpc>(
+        &self,
+        to: NodeId,
+        request: &R,
+        timeout: Duration,
+    ) -> Result<Option<R::Response>, CallError> {
+        let response = self.control.call(to, R::TOPIC, R::RequestEncoding::encode(request), timeout).await?;
+        Ok(R::ResponseEncoding::decode(&response))
     }
 
     /// Waits for a state change, at most for one retry delay.
@@ -649,9 +661,15 @@ impl Drop for CloseOnDrop {
 pub struct FilesHandler(pub Arc<Coherence>);
 
 #[async_trait]
+impl Service<Message> for FilesHandler {
+    async fn handle(&self, from: NodeId, message: Message) -> Option<Response> {
+        Some(self.0.handle(from, message).await)
+    }
+}
+
+#[async_trait]
 impl Handler for FilesHandler {
     async fn answer(&self, from: NodeId, message: Bytes) -> Option<Bytes> {
-        let message = Message::decode(&message)?;
-        Some(self.0.handle(from, message).await.encode())
+        rpc::dispatch::<Message, Self>(self, from, message).await
     }
 }

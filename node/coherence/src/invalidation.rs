@@ -16,11 +16,10 @@ use std::{
 };
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use forebay_cluster::{
     DRIFT_MS, PEER_LEASE_MS,
-    codec::{decode, encode},
-    control::{CallError, Handler, MESSAGE_MAX, Topic},
+    control::{CallError, Handler, Topic},
+    rpc::{self, Encoding, Postcard, Rpc, Service},
 };
 use forebay_meta::state::{FileKey, NodeId};
 use futures_util::future::join_all;
@@ -61,6 +60,14 @@ impl SourceVersion {
 struct Report {
     export: String,
     versions: Vec<SourceVersion>,
+}
+
+impl Rpc for Report {
+    const TOPIC: Topic = Topic::Invalidation;
+    const TIMEOUT: Duration = RPC_TIMEOUT;
+    type Response = Progress;
+    type RequestEncoding = Postcard;
+    type ResponseEncoding = Postcard;
 }
 
 /// The result of a report. The worst of several files counts.
@@ -106,15 +113,15 @@ impl Coherence {
         self.broadcast(&Report { export: export.to_owned(), versions }).await;
     }
 
-    /// Returns whether the owner has confirmed the invalidation.
+    /// Returns whether the owner has confirmed the invalidation. A malformed response confirms nothing, but is no
+    /// error: the report has arrived and need not be repeated.
     async fn report_to(self: &Arc<Self>, owner: NodeId, report: &Report) -> Result<bool, CallError> {
         let deadline = Instant::now() + INVALIDATION_TIMEOUT;
         loop {
             let progress = if owner == self.me {
                 Some(self.apply_report(report).await)
             } else {
-                let reply = self.control.call(owner, Topic::Invalidation, encode(report), RPC_TIMEOUT).await?;
-                decode(&reply, MESSAGE_MAX)
+                self.exchange(owner, report, Report::TIMEOUT).await?
             };
             if progress != Some(Progress::Pending) || Instant::now() >= deadline {
                 return Ok(progress == Some(Progress::Done));
@@ -143,13 +150,13 @@ impl Coherence {
             return;
         }
         let Some(ring) = self.ring() else { return };
-        let message = encode(report);
+        // Encoded once for all nodes, whose responses are ignored.
+        let message = <Report as Rpc>::RequestEncoding::encode(report);
         let is_failed_owner =
             |node| report.versions.iter().all(|observed| self.route(observed.file) == Route::At(node));
         let nodes =
             ring.members().iter().map(|(node, _)| *node).filter(|node| *node != self.me && !is_failed_owner(*node));
-        join_all(nodes.map(|node| self.control.call(node, Topic::Invalidation, message.clone(), BROADCAST_TIMEOUT)))
-            .await;
+        join_all(nodes.map(|node| self.control.call(node, Report::TOPIC, message.clone(), BROADCAST_TIMEOUT))).await;
     }
 
     async fn apply_report(self: &Arc<Self>, report: &Report) -> Progress {
@@ -207,16 +214,15 @@ impl Coherence {
 
     /// The handler for [`Topic::Invalidation`].
     pub fn invalidation_handler(self: &Arc<Self>) -> Arc<dyn Handler> {
-        Arc::new(InvalidationHandler(self.clone()))
+        rpc::handler::<Report, _>(Arc::new(InvalidationService(self.clone())))
     }
 }
 
-struct InvalidationHandler(Arc<Coherence>);
+struct InvalidationService(Arc<Coherence>);
 
 #[async_trait]
-impl Handler for InvalidationHandler {
-    async fn answer(&self, _from: NodeId, message: Bytes) -> Option<Bytes> {
-        let report = decode(&message, MESSAGE_MAX)?;
-        Some(encode(&self.0.apply_report(&report).await))
+impl Service<Report> for InvalidationService {
+    async fn handle(&self, _from: NodeId, report: Report) -> Option<Progress> {
+        Some(self.0.apply_report(&report).await)
     }
 }

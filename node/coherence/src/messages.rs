@@ -3,10 +3,13 @@
 //! Invariant: bytes from a peer either decode or are rejected. No message exceeds [`MESSAGE_MAX`], and lookup targets
 //! and names have their own limits.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use forebay_cluster::{
     codec::{decode, encode},
-    control::MESSAGE_MAX,
+    control::{MESSAGE_MAX, Topic},
+    rpc::{Encoding, Rpc},
 };
 use forebay_meta::state::FileKey;
 use forebay_vfs::{
@@ -15,7 +18,10 @@ use forebay_vfs::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::owner::{HeartbeatReply, Refusal};
+use super::{
+    coherence::RPC_TIMEOUT,
+    owner::{HeartbeatReply, Refusal},
+};
 #[doc(hidden)]
 pub use crate::compat::messages::*;
 
@@ -271,6 +277,34 @@ impl Response {
     }
 }
 
+impl Rpc for Message {
+    const TOPIC: Topic = Topic::Files;
+    const TIMEOUT: Duration = RPC_TIMEOUT;
+    type Response = Response;
+    type RequestEncoding = Self;
+    type ResponseEncoding = Response;
+}
+
+impl Encoding<Self> for Message {
+    fn encode(value: &Self) -> Bytes {
+        value.encode()
+    }
+
+    fn decode(bytes: &Bytes) -> Option<Self> {
+        Self::decode(&bytes[..])
+    }
+}
+
+impl Encoding<Self> for Response {
+    fn encode(value: &Self) -> Bytes {
+        value.encode()
+    }
+
+    fn decode(bytes: &Bytes) -> Option<Self> {
+        Self::decode(&bytes[..])
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use forebay_vfs::{SourceFsid, SourceHandle};
@@ -304,6 +338,16 @@ mod tests {
         assert_eq!(Message::decode(&longer), None);
         longer[0] = 2;
         assert_eq!(Message::decode(&longer[..bytes.len()]), None, "another version");
+    }
+
+    #[test]
+    fn rpc_encoding_has_the_same_bytes_and_limits() {
+        let acquire = |names| export_message(FileRequest::Hold { object: object(), number: 5, hold: 6, names });
+        let valid = acquire(vec![Bytes::from_static(b"a")]);
+        let bytes = valid.encode();
+        assert_eq!(<Message as Encoding<Message>>::encode(&valid), bytes);
+        assert_eq!(<Message as Encoding<Message>>::decode(&bytes), Some(valid));
+        assert_eq!(<Message as Encoding<Message>>::decode(&acquire(vec![Bytes::new()]).encode()), None);
     }
 
     proptest::proptest! {

@@ -35,7 +35,7 @@ impl Coherence {
     /// Notifies all other nodes that this node grants write delegations. Returns whether all have acknowledged.
     pub(super) async fn announce_write_delegations(&self) -> bool {
         self.registry.write_hint.mark_in_use();
-        let unnotified = self.registry.write_hint.unnotified(self.live_peers()).into_iter();
+        let unnotified = self.registry.write_hint.unnotified(self.active_peers()).into_iter();
         let acks = join_all(unnotified.map(|node| async move {
             let is_acked = self.send(node, &Message::WriteDelegationsInUse, RPC_TIMEOUT).await == Ok(Response::Done);
             (node, is_acked)
@@ -52,7 +52,7 @@ impl Coherence {
         }
         // This cursor is past the last record, so the replies carry only the flags.
         let message = Message::CatchUp { epoch: self.epoch(), after: Some(RecordKey::LAST) };
-        let others = self.live_peers().into_iter().filter(|node| !self.registry.legacy_nodes.lock().contains(node));
+        let others = self.active_peers().into_iter().filter(|node| !self.registry.legacy_nodes.lock().contains(node));
         let replies = join_all(others.map(|node| self.send(node, &message, RPC_TIMEOUT))).await;
         let is_in_use =
             |reply: &Result<Response, CallError>| matches!(reply, Ok(Response::Records { write_hint: true, .. }));
@@ -102,9 +102,9 @@ impl Coherence {
         let includes_me = |replicas: &Vec<NodeId>| replicas.contains(&self.me);
         let rings = if replica_sets.iter().all(includes_me) { &replica_sets[..1] } else { &replica_sets[..] };
         for replicas in rings {
-            let others = self.live_peers();
-            let is_live = |node: &NodeId| *node == self.me || others.contains(node);
-            let mut replicas: Vec<NodeId> = replicas.iter().copied().filter(is_live).collect();
+            let others = self.active_peers();
+            let is_active = |node: &NodeId| *node == self.me || others.contains(node);
+            let mut replicas: Vec<NodeId> = replicas.iter().copied().filter(is_active).collect();
             // Try this node first, which needs no RPC, and then the file owner.
             replicas.sort_by_key(|node| *node != self.me);
             let mut has_response = false;

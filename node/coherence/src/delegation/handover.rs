@@ -74,7 +74,7 @@ impl Coherence {
         restarted: &BTreeSet<NodeId>,
         was_complete: bool,
     ) -> bool {
-        let (others, is_new) = (self.live_peers(), previous.is_none());
+        let (others, is_new) = (self.active_peers(), previous.is_none());
         if is_new && !others.is_empty() {
             self.catch_up(current.epoch().0, &others).await;
         } else if is_new && self.inner.read().owner.is_first_boot() {
@@ -129,7 +129,7 @@ impl Coherence {
             let deadline = Instant::now() + RETRY_TIMEOUT;
             join_all(own.map(|record| async move {
                 let is_recorded = || self.registry.table.lock().get(RecordKey::of(record)).is_some();
-                while self.live_peers().contains(&node) && is_recorded() && Instant::now() < deadline {
+                while self.active_peers().contains(&node) && is_recorded() && Instant::now() < deadline {
                     if !self.recall_at_home(self.me, record).await {
                         tokio::time::sleep(RETRY_DELAY).await;
                     }

@@ -1,10 +1,17 @@
 //! The peer messages of the delegation registry. The order of variants and fields is part of the wire format.
 
+use std::time::Duration;
+
+use forebay_cluster::{
+    control::Topic,
+    rpc::{Postcard, Rpc},
+};
 use forebay_meta::state::FileKey;
 use forebay_vfs::delegation::{DelegationRecord, DelegationReturn, RecallStatus};
 use serde::{Deserialize, Serialize};
 
 use super::table::Cursor;
+use crate::coherence::RPC_TIMEOUT;
 
 /// Maximum number of files or records in one message.
 pub(super) const PAGE_MAX: usize = 1_000;
@@ -83,6 +90,14 @@ pub(super) enum Response {
     Files(Vec<FileKey>),
     /// The delegation is registered, and the file has been unchanged for at least this many milliseconds.
     Registered(u64),
+}
+
+impl Rpc for Message {
+    const TOPIC: Topic = Topic::Kept;
+    const TIMEOUT: Duration = RPC_TIMEOUT;
+    type Response = Response;
+    type RequestEncoding = Postcard;
+    type ResponseEncoding = Postcard;
 }
 
 impl Response {

@@ -13,10 +13,11 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_cluster::{
-    codec::{decode, encode},
-    control::{CallError, Handler, MESSAGE_MAX, Topic},
+    control::{CallError, Handler},
+    peer_set::PeerSet,
+    rpc::{self, Service},
 };
-use forebay_meta::state::{FileKey, NodeId, NodeState};
+use forebay_meta::state::{FileKey, NodeId};
 use forebay_vfs::delegation::{
     ClaimedDelegations, ClientLocation, DelegationHost, DelegationRecord, DelegationRegistry, DelegationReturn,
     RecallStatus, Registration,
@@ -56,9 +57,9 @@ impl Coherence {
         let _ = self.registry.host.set(host);
     }
 
-    /// The handler for [`Topic::Kept`].
+    /// The handler for [`Topic::Kept`](forebay_cluster::control::Topic::Kept).
     pub fn delegation_handler(self: &Arc<Self>) -> Arc<dyn Handler> {
-        Arc::new(DelegationHandler(self.clone()))
+        rpc::handler::<Message, _>(Arc::new(DelegationService(self.clone())))
     }
 
     async fn recall_all_for(&self, writer: NodeId, file: FileKey) -> bool {
@@ -191,17 +192,18 @@ impl Coherence {
         (table.can_delegate(&record, now) && table.insert(record)).then_some(unchanged)
     }
 
-    pub(super) fn live_peers(&self) -> Vec<NodeId> {
+    /// The other nodes that are serving or draining.
+    pub(super) fn active_peers(&self) -> Vec<NodeId> {
         let inner = self.inner.read();
-        let nodes = inner.view.iter().flat_map(|view| view.nodes.iter());
-        let live = nodes.filter(|(_, node)| matches!(node.state, NodeState::Serving | NodeState::Draining));
-        live.map(|(node, _)| *node).filter(|node| *node != self.me).collect()
+        let Some(view) = &inner.view else { return Vec::new() };
+        PeerSet::Active.in_view(view).map(|(node, _)| node).collect()
     }
 
     pub(super) async fn send(&self, to: NodeId, message: &Message, timeout: Duration) -> Result<Response, CallError> {
-        let response = self.control.call(to, Topic::Kept, encode(message), timeout).await?;
+        let response = self.exchange(to, message, timeout).await?;
+        // Even a malformed response shows that the node has a registry.
         self.registry.legacy_nodes.lock().remove(&to);
-        decode(&response, MESSAGE_MAX).ok_or_else(|| CallError::Unknown("cannot decode the response".into()))
+        response.ok_or_else(|| CallError::Unknown("cannot decode the response".into()))
     }
 
     /// Like [`Coherence::send`], but retries until the node responds or leaves, or the timeout expires.
@@ -214,7 +216,7 @@ impl Coherence {
                 Err(CallError::NotSent(_)) if self.probe_legacy(to).await => return Err(NoResponse::Legacy),
                 Err(_) => {}
             }
-            if Instant::now() >= deadline || !self.live_peers().contains(&to) {
+            if Instant::now() >= deadline || !self.active_peers().contains(&to) {
                 return Err(NoResponse::Unreachable);
             }
             tokio::time::sleep(RETRY_DELAY).await;
@@ -357,7 +359,7 @@ impl Coherence {
 impl DelegationRegistry for Coherence {
     async fn keep(&self, file: FileKey, client: u64, payload: Bytes, is_write: bool) -> Option<Registration> {
         if !self.registry.legacy_nodes.lock().is_empty()
-            && self.live_peers().iter().any(|node| self.registry.legacy_nodes.lock().contains(node))
+            && self.active_peers().iter().any(|node| self.registry.legacy_nodes.lock().contains(node))
         {
             return None;
         }
@@ -419,7 +421,7 @@ impl DelegationRegistry for Coherence {
     }
 
     async fn claim(&self, client: u64) -> ClaimedDelegations {
-        let others = self.live_peers().into_iter().map(|node| {
+        let others = self.active_peers().into_iter().map(|node| {
             self.fetch_all_pages(node, move |last| Message::Claim { client, after: last.map(|record| record.file) })
         });
         let others = join_all(others).await;
@@ -476,13 +478,14 @@ impl DelegationRegistry for Coherence {
     }
 }
 
-/// The handler for [`Topic::Kept`].
-struct DelegationHandler(Arc<Coherence>);
+struct DelegationService(Arc<Coherence>);
 
 #[async_trait]
-impl Handler for DelegationHandler {
-    async fn answer(&self, from: NodeId, message: Bytes) -> Option<Bytes> {
-        let message = decode(&message, MESSAGE_MAX).filter(Message::is_in_bounds)?;
-        Some(encode(&self.0.handle_delegation_message(from, message).await))
+impl Service<Message> for DelegationService {
+    async fn handle(&self, from: NodeId, message: Message) -> Option<Response> {
+        if !message.is_in_bounds() {
+            return None;
+        }
+        Some(self.0.handle_delegation_message(from, message).await)
     }
 }
