@@ -340,24 +340,6 @@ impl Owner {
     }
 }
 
-/// Shorthands for [`crate::Writer`] that the cluster simulation in `benches` calls.
-impl Owner {
-    #[doc(hidden)]
-    pub fn begin_write(&mut self, number: u64, target: (FileKey, Vec<Bytes>), owner: NodeId, now: u64) {
-        self.writer_mut().begin(number, target.0, target.1, owner, now);
-    }
-
-    #[doc(hidden)]
-    pub fn mark_executed(&mut self, number: u64) {
-        self.writer_mut().mark_executed(number);
-    }
-
-    #[doc(hidden)]
-    pub fn end_write(&mut self, number: u64) {
-        self.writer_mut().end(number);
-    }
-}
-
 impl RingHistory {
     #[doc(hidden)]
     #[deprecated(note = "use `changes_since`")]

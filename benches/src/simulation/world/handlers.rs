@@ -146,7 +146,7 @@ impl World {
                 if *is_executed {
                     return self.send_release(id, owner, operation, intent);
                 }
-                node.owner.begin_write(*number, (*file, Vec::new()), owner, now);
+                node.owner.writer_mut().begin(*number, *file, Vec::new(), owner, now);
                 self.tally.source += 1;
                 // Stop waiting, so that a ring change does not send the mutation to the source again.
                 node.pending.remove(&operation);
@@ -170,7 +170,7 @@ impl World {
         let (node_id, Some(number)) = (operation.node, operation.number) else { return };
         operation.is_executed = true;
         let Some(node) = self.nodes.get_mut(&node_id) else { return };
-        node.owner.mark_executed(number);
+        node.owner.writer_mut().mark_executed(number);
         self.send_release(node_id, owner, id, intent);
     }
 
@@ -212,7 +212,7 @@ impl World {
             // The current file owner must be notified of the mutation.
             return self.schedule_retry(operation);
         }
-        node.owner.end_write(*number);
+        node.owner.writer_mut().end(*number);
         node.holder.end_mutation(*file);
         self.complete(operation);
     }
