@@ -152,4 +152,6 @@ pub mod raft {
 #[cfg(feature = "replicated")]
 pub mod in_process {
     pub use crate::raft::in_process::{FaultModel as Weather, NoFaults as Fair};
+    #[deprecated(note = "use `raft::in_process::NodeTransport`")]
+    pub type From = crate::raft::in_process::NodeTransport;
 }

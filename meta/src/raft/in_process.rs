@@ -42,7 +42,7 @@ struct Inner {
 }
 
 /// One node's transport on the network.
-pub struct From {
+pub struct NodeTransport {
     network: InProcess,
     id: NodeId,
 }
@@ -55,7 +55,7 @@ impl InProcess {
 
     /// Returns the transport for node `id`.
     pub fn from(&self, id: NodeId) -> Arc<dyn Transport> {
-        Arc::new(From { network: self.clone(), id })
+        Arc::new(NodeTransport { network: self.clone(), id })
     }
 
     /// Makes node `id` reachable.
@@ -69,7 +69,7 @@ impl InProcess {
     }
 }
 
-impl From {
+impl NodeTransport {
     /// Simulates the transit of a request and returns the destination's endpoint.
     async fn reach(&self, to: NodeId) -> Result<Arc<dyn Endpoint>, TransportError> {
         self.transit(self.id, to).await?;
@@ -95,7 +95,7 @@ fn timed_out(_: time::error::Elapsed) -> TransportError {
 }
 
 #[async_trait]
-impl Transport for From {
+impl Transport for NodeTransport {
     async fn call(&self, to: &Peer, message: Rpc, timeout: Duration) -> Result<RpcReply, TransportError> {
         let exchange = async {
             let endpoint = self.reach(to.id).await?;
