@@ -13,8 +13,8 @@ use forebay_vfs::{
     SourceFsid, SourceHandle, SpaceAttributes, XattrSet,
     remote::{DirectoryChange, LookupOptions, LookupTarget, OpenPin},
     volume::{
-        AccessAndAttributes, Created, EntrySink, FileAt, ListLimits, NameIn, NeedsPin, Object, PinnedFile, Renamed,
-        Volume, WriteDone, downcast, downcast_arc,
+        AccessAndAttributes, Created, EntrySink, FileAt, ListLimits, MaxAge, NameIn, NeedsPin, Object, PinnedFile,
+        Renamed, Volume, WriteDone, downcast, downcast_arc,
     },
 };
 
@@ -166,13 +166,26 @@ impl Volume for CachedVolume {
         self.0.prefetcher.demand(user, &file, Needs::ATTRIBUTES, self.0.attributes(user, &file)).await
     }
 
+    fn cached_attributes(&self, object: &dyn Object, max_age: MaxAge) -> Option<Result<FileAttributes>> {
+        let file = downcast::<CachedFile>(object);
+        let since = match max_age {
+            MaxAge::Since(began) => began,
+            MaxAge::AttributeTimeout => {
+                self.0.context.cluster.as_ref()?;
+                Instant::now().checked_sub(self.0.policy().max_timeout(object.kind()))?
+            }
+            MaxAge::Unlimited => return file.map(|file| file.state().last_attributes().cloned()).transpose(),
+            _ => return None,
+        };
+        file.map(|file| self.0.attributes_since(file, since)).transpose()
+    }
+
     fn attributes_since(&self, object: &dyn Object, began: Instant) -> Option<Result<FileAttributes>> {
-        downcast(object).map(|file| self.0.attributes_since(file, began)).transpose()
+        self.cached_attributes(object, MaxAge::Since(began))
     }
 
     fn attributes_lately(&self, object: &dyn Object) -> Option<Result<FileAttributes>> {
-        self.0.context.cluster.as_ref()?;
-        self.attributes_since(object, Instant::now().checked_sub(self.0.policy().max_timeout(object.kind()))?)
+        self.cached_attributes(object, MaxAge::AttributeTimeout)
     }
 
     async fn probe(&self, user: &Credentials, objects: &[ObjectId]) -> Result<Vec<Result<()>>> {
@@ -185,10 +198,6 @@ impl Volume for CachedVolume {
 
     fn attribute_timeout(&self) -> Duration {
         self.0.policy().max_timeout(FileKind::Regular)
-    }
-
-    fn last_attributes(&self, object: &dyn Object) -> Option<FileAttributes> {
-        downcast::<CachedFile>(object).ok()?.state().last_attributes().cloned()
     }
 
     async fn attributes_at_source(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<FileAttributes> {

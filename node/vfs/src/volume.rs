@@ -136,6 +136,19 @@ pub struct WriteDone {
     pub verifier: u64,
 }
 
+/// How old the result of [`Volume::cached_attributes`] may be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum MaxAge {
+    /// Requested from the source or the file owner since this time. Such attributes are valid for a call that began
+    /// then, even if they have expired for later calls.
+    Since(Instant),
+    /// Within the maximum attribute timeout, and only in a cluster. Other nodes may have changed the object since.
+    AttributeTimeout,
+    /// The last attributes that the source returned, however old, unless a mutation has made them uncertain.
+    Unlimited,
+}
+
 /// The file tree of one export.
 #[async_trait]
 pub trait Volume: Any + fmt::Debug + Send + Sync {
@@ -166,14 +179,26 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
     /// The attributes, revalidated as the cache policy requires.
     async fn attributes(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<FileAttributes>;
 
-    /// Cached attributes that any request fetched after `began`. They are valid for a call that began then, even if
-    /// they have expired for later calls.
+    /// Cached attributes that satisfy `max_age`, even if they have expired. Never waits.
+    #[allow(deprecated, reason = "an implementation may override only the deprecated methods")]
+    fn cached_attributes(&self, object: &dyn Object, max_age: MaxAge) -> Option<Result<FileAttributes>> {
+        match max_age {
+            MaxAge::Since(began) => self.attributes_since(object, began),
+            MaxAge::AttributeTimeout => self.attributes_lately(object),
+            MaxAge::Unlimited => self.attributes_now(object),
+        }
+    }
+
+    // The default of `cached_attributes` calls the next two methods, so their defaults must not call it. A volume that
+    // overrides it forwards them to it.
+    #[doc(hidden)]
+    #[deprecated(note = "use `cached_attributes` with `MaxAge::Since`")]
     fn attributes_since(&self, _object: &dyn Object, _began: Instant) -> Option<Result<FileAttributes>> {
         None
     }
 
-    /// In a cluster, cached attributes within the maximum attribute timeout. Other nodes may have changed the object
-    /// since.
+    #[doc(hidden)]
+    #[deprecated(note = "use `cached_attributes` with `MaxAge::AttributeTimeout`")]
     fn attributes_lately(&self, _object: &dyn Object) -> Option<Result<FileAttributes>> {
         None
     }
@@ -192,11 +217,6 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
     /// The longest that a change of a regular file at the source may go unnoticed.
     fn attribute_timeout(&self) -> Duration {
         Duration::ZERO
-    }
-
-    /// The last attributes that the source returned, however old, unless a mutation has made them uncertain.
-    fn last_attributes(&self, object: &dyn Object) -> Option<FileAttributes> {
-        self.attributes_now(object)?.ok()
     }
 
     /// Attributes from the source itself, whatever is cached.
@@ -225,7 +245,7 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
         Some(self.access_now(user, object)?.map(|access| AccessAndAttributes { may: access, attributes: None }))
     }
 
-    /// As [`Volume::attributes_since`], for the user's permissions.
+    /// As [`Volume::cached_attributes`] with [`MaxAge::Since`], for the user's permissions.
     fn access_since(&self, _user: &Credentials, _object: &dyn Object, _began: Instant) -> Option<Result<AccessMask>> {
         None
     }

@@ -12,7 +12,7 @@ use forebay_vfs::{
     AccessMask, Advice, Credentials, DirectoryEntry, FileAttributes, FileKind, NewObject, SeekWhat, SetAttributes,
     SourceError, SpaceAttributes, XattrSet,
     remote::{DirectoryChange, OpenPin},
-    volume::{EntrySink, FileAt, ListLimits, NameIn, Object, PinnedFile, Volume, WriteDone},
+    volume::{EntrySink, FileAt, ListLimits, MaxAge, NameIn, Object, PinnedFile, Volume, WriteDone},
 };
 
 use super::{Caller, Export, HIDDEN_DIRECTORY, key::StateKey};
@@ -83,7 +83,7 @@ impl ExportObject {
     /// Like [`ExportObject::attributes_now`], but also accepts attributes that were requested since the call `began`.
     pub fn attributes_cached(&self, began: Instant) -> Option<Result<FileAttributes, SourceError>> {
         let (volume, file) = (self.volume(), &*self.file);
-        volume.attributes_now(file).or_else(|| volume.attributes_since(file, began))
+        volume.attributes_now(file).or_else(|| volume.cached_attributes(file, MaxAge::Since(began)))
     }
 
     /// Like [`ExportObject::attributes`], but also accepts attributes that were requested since the call `began`.

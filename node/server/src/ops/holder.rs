@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use forebay_vfs::volume::MaxAge;
+
 use super::{
     Context,
     recalls::{caller, is_unchanged, recall_changed},
@@ -40,7 +42,7 @@ pub(crate) async fn begin<'a>(cx: &Context<'a>, node: &ExportObject, pre_op: Pre
     let info = info.filter(|info| Some(info.client) == caller(cx))?;
     if let pause @ Some(_) = current_pause(server, &info) {
         let before = match pre_op {
-            PreOp::InReply => node.volume().last_attributes(&*node.file),
+            PreOp::InReply => node.volume().cached_attributes(&*node.file, MaxAge::Unlimited).and_then(Result::ok),
             PreOp::Separate => node.volume().attributes_at_source(&info.user, &node.file).await.ok(),
         };
         // A finding from before the delegation was granted is not about this burst.
@@ -63,7 +65,7 @@ impl Drop for HolderMutation<'_> {
         let pause = current_pause(server, info);
         if volume.take_out_of_band_change(&**file) {
             recall_changed(server, key);
-        } else if let Some(after) = volume.last_attributes(&**file) {
+        } else if let Some(Ok(after)) = volume.cached_attributes(&**file, MaxAge::Unlimited) {
             is_unchanged(server, info, pause, &after);
         } else {
             let (server, info) = (server.clone(), info.clone());

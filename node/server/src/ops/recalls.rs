@@ -18,6 +18,7 @@ use forebay_proto::nfs4::{
 use forebay_vfs::{
     FileAttributes, SourceError,
     delegation::{ClientLocation, DelegationHost, DelegationRecord, RecallStatus},
+    volume::MaxAge,
 };
 use futures_util::StreamExt;
 
@@ -355,7 +356,11 @@ async fn revalidate(server: &Arc<Server>, holder: DelegationInfo) {
         return;
     }
     // No node holds a grant for a file that a client writes, so each check would be a call to the source.
-    let recent = || node.volume().attributes_lately(&*node.file).filter(|_| *kind == DelegationKind::Write);
+    let recent = || {
+        node.volume()
+            .cached_attributes(&*node.file, MaxAge::AttributeTimeout)
+            .filter(|_| *kind == DelegationKind::Write)
+    };
     let attrs = match node.attributes_now().or_else(recent) {
         Some(attrs) => attrs,
         None => node.volume().attributes(user, &node.file).await,
