@@ -24,6 +24,7 @@ mod tree;
 
 use std::{sync::Arc, time::Duration};
 
+use common::eventually;
 use forebay_node::source::{
     Credentials, ObjectId,
     counters::SourceCounters,
@@ -84,15 +85,5 @@ fn pattern(length: usize) -> Vec<u8> {
 }
 
 async fn wait_until_up(source: &Nfs3Source) {
-    until("the source is up", || source.health() == Health::Up).await;
-}
-
-async fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    for _ in 0..1000 {
-        if condition() {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    panic!("not within 10 s: {what}");
+    eventually("the source is up", || source.health() == Health::Up).await;
 }

@@ -20,7 +20,7 @@ mod vectors;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use common::{Lab, Running, authority::Authority};
+use common::{Lab, Running, authority::Authority, eventually};
 use forebay_node::source::{
     Credentials, ObjectId,
     counters::SourceCounters,
@@ -92,17 +92,7 @@ fn user(uid: u32) -> RequestContext {
 }
 
 async fn wait_until_up(source: &Nfs4Source) {
-    until("the source is up", || source.health() == Health::Up).await;
-}
-
-async fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    for _ in 0..1000 {
-        if condition() {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    panic!("not within 10 s: {what}");
+    eventually("the source is up", || source.health() == Health::Up).await;
 }
 
 /// RFC 9289: a source may refuse unencrypted connections.

@@ -9,6 +9,7 @@ pub mod holder;
 pub mod kerberos;
 pub mod nfs3_client;
 pub mod ops;
+mod polling;
 pub mod random;
 pub mod upstream;
 
@@ -43,6 +44,8 @@ use forebay_proto::{
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
+#[allow(unused_imports, reason = "each test file uses what it needs")]
+pub use self::polling::eventually;
 use self::upstream::Upstream;
 
 /// Long enough that no client lease expires unless a test intends it.
@@ -283,15 +286,6 @@ pub async fn done(session: &Session, ops: impl IntoIterator<Item = Op>) -> Vec<O
     let replies = run(session, ops).await;
     assert_eq!(replies.last().map_or(Status::Ok, OpReply::status), Status::Ok, "{replies:?}");
     replies
-}
-
-/// Polls until `condition` is true, and fails after 20 s.
-pub async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let begun = std::time::Instant::now();
-    while !condition() {
-        assert!(begun.elapsed() < Duration::from_secs(20), "not within 20 s: {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
 }
 
 /// Records panics of all threads for [`no_panics`]. A panic in a server task would otherwise go unnoticed.

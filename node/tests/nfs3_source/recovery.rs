@@ -12,7 +12,7 @@ use forebay_proto::nfs3::{
     Create, GetAttr, Link, Mkdir, Procedure, Read, Remove, Rename, Rmdir, SetAttr, Status, Symlink, Write,
 };
 
-use crate::{Bench, CALL_TIMEOUT, connect, server::Server, until, user, wait_until_up};
+use crate::{Bench, CALL_TIMEOUT, common::eventually, connect, server::Server, user, wait_until_up};
 
 /// Each mutation is executed, then its reply is lost with all connections. It must succeed and take effect once,
 /// whether or not the server has a duplicate request cache.
@@ -164,7 +164,7 @@ async fn stalled_source_times_out_then_fails_fast_and_recovers() {
     );
     let took = begun.elapsed();
     assert!(took >= Duration::from_millis(1900) && took < Duration::from_millis(3800), "{took:?}");
-    until("it is known to be down", || source.health() == Health::Down).await;
+    eventually("it is known to be down", || source.health() == Health::Down).await;
     let begun = Instant::now();
     // Only the first call waits for the timeout. Clients walking a cached tree would otherwise wait at every step.
     for _ in 0..20 {
@@ -202,7 +202,7 @@ async fn source_down_at_startup_is_connected_later() {
     assert_eq!(source.root(&user(0)).await.unwrap().attributes.fileid, 1);
     assert!(source.counters().snapshot().up);
     drop(server);
-    until("it is down again", || source.health() == Health::Down).await;
+    eventually("it is down again", || source.health() == Health::Down).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -9,7 +9,11 @@ use forebay_node::source::{
     remote::{LookupOptions, LookupTarget, Purpose, RemoteSource, RequestContext},
 };
 
-use crate::{Bench, common::Lab, user};
+use crate::{
+    Bench,
+    common::{Lab, eventually},
+    user,
+};
 
 const ENOENT: SourceError = SourceError::Errno(libc::ENOENT);
 const EEXIST: SourceError = SourceError::Errno(libc::EEXIST);
@@ -336,5 +340,5 @@ async fn calls_errors_and_bytes_are_counted() {
     assert_eq!((snapshot.kind(Kind::ReadLink).calls, snapshot.kind(Kind::ReadLink).errors), (1, 1));
     assert_eq!(snapshot.read_bytes, 5);
     assert!(snapshot.up && snapshot.kind(Kind::Read).rtt > Duration::ZERO);
-    crate::until("four connections", || bench.source.counters().snapshot().connections == 4).await;
+    eventually("four connections", || bench.source.counters().snapshot().connections == 4).await;
 }

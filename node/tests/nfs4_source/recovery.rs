@@ -12,8 +12,8 @@ use forebay_proto::nfs4::{OpNumber, Status};
 
 use crate::{
     Bench, CALL_TIMEOUT,
-    common::{Lab, ops, run, status},
-    connect, until, user, wait_until_up,
+    common::{Lab, eventually, ops, run, status},
+    connect, user, wait_until_up,
 };
 
 /// Each mutation loses its reply with the connection, and must succeed and take effect once.
@@ -84,7 +84,7 @@ async fn mutation_outcome_is_inferred_after_session_loss() {
             }
         });
         // Restart the server after the call has arrived and before its reply does.
-        until("it arrived", || bench.proxy.accepted() > 0).await;
+        eventually("it arrived", || bench.proxy.accepted() > 0).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
         bench.restart().await;
         work.await.unwrap().unwrap_or_else(|error| panic!("change {change}: {error}"));
@@ -180,7 +180,7 @@ async fn stalled_source_times_out_lookups_while_mutations_wait() {
     let took = begun.elapsed();
     // Calls that queue for a slot do not wait for a second timeout.
     assert!(took > CALL_TIMEOUT * 9 / 10 && took < CALL_TIMEOUT * 19 / 10, "{took:?}");
-    until("it is known to be down", || bench.source.health() == Health::Down).await;
+    eventually("it is known to be down", || bench.source.health() == Health::Down).await;
     let begun = Instant::now();
     // Only the first call waits for the timeout. Clients walking a cached tree would otherwise wait at every step.
     for _ in 0..20 {
@@ -283,7 +283,7 @@ async fn mutations_wait_out_source_outage() {
             })
         })
         .collect();
-    until("it is known to be down", || bench.source.health() == Health::Down).await;
+    eventually("it is known to be down", || bench.source.health() == Health::Down).await;
     let target = LookupTarget::Object(root);
     let begun = Instant::now();
     assert_eq!(
@@ -360,7 +360,7 @@ async fn connections_that_reach_another_server_are_harmless() {
     let proxy = crate::Proxy::start(running.address).await;
     // The first connection reaches one server, and all later ones reach the other.
     let source = connect(&proxy, |options| options.connections = 4);
-    until("the first connection", || proxy.accepted() >= 1).await;
+    eventually("the first connection", || proxy.accepted() >= 1).await;
     proxy.retarget(other.address);
     wait_until_up(&source).await;
     let (by, want) = (user(0), LookupOptions { access: true, read: 100, open: false });
@@ -420,7 +420,7 @@ async fn open_for_a_seek_is_closed_when_it_is_idle() {
     let export = server.namespace.tree().exports()[0].clone();
     let opens = || server.files.opens_on(&server.namespace.indices(&export).into_iter().collect());
     assert_eq!(opens(), 2);
-    until("both opens are closed", || opens() == 0).await;
+    eventually("both opens are closed", || opens() == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

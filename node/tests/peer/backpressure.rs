@@ -6,9 +6,11 @@ use forebay_node::peer::{Fetched, PeerServerOptions, Provided};
 use forebay_proto::cluster::frame::{Fetch, IN_FLIGHT_MAX, PeerOp, Priority, ReplyBody, Request, frame};
 use tokio::sync::{Notify, Semaphore};
 
-use crate::common::{
-    CLIENT, EPOCH, Node, Provider, Raw, SERVER, TIMEOUT, connect, content, data, fetch, one_connection, open, until,
-    whole,
+use crate::{
+    common::{
+        CLIENT, EPOCH, Node, Provider, Raw, SERVER, TIMEOUT, connect, content, data, fetch, one_connection, open, whole,
+    },
+    polling::eventually,
 };
 
 const MIB: f64 = (1 << 20) as f64;
@@ -22,7 +24,7 @@ async fn unread_replies_use_bounded_memory() {
     for id in 0..IN_FLIGHT_MAX as u64 {
         raw.request(id, PeerOp::Fetch(whole(id as u32))).await;
     }
-    until(|| provider.started() >= 4).await;
+    eventually("4 requests have started", || provider.started() >= 4).await;
     tokio::time::sleep(Duration::from_millis(300)).await;
     let begun = provider.started();
     let held = node.metrics.value("forebay_peer_held_bytes") / MIB;
@@ -105,16 +107,16 @@ async fn overloaded_node_replies_busy() {
     for id in 0..2 {
         first.request(id, PeerOp::Fetch(whole(0))).await;
     }
-    until(|| provider.started() == 2).await;
+    eventually("2 requests have started", || provider.started() == 2).await;
     let client = connect(open(CLIENT), node.address, one_connection());
     tokio::select! {
         result = client.peer.fetch(EPOCH, fetch(0, 0, 1 << 19), TIMEOUT) => panic!("{result:?}"),
-        () = until(|| provider.started() == 3) => {}
+        () = eventually("3 requests have started", || provider.started() == 3) => {}
     }
     // That request was cancelled, which leaves capacity for exactly one more.
     node.metrics.until("forebay_peer_held_bytes", |held| held == 2.0 * MIB).await;
     let refused = async {
-        until(|| provider.started() == 4).await;
+        eventually("4 requests have started", || provider.started() == 4).await;
         client.peer.fetch(EPOCH, whole(0), TIMEOUT).await
     };
     tokio::select! {
@@ -122,7 +124,7 @@ async fn overloaded_node_replies_busy() {
         result = refused => assert_eq!(result, Ok(Fetched::Busy)),
     }
     drop(first);
-    until(|| node.metrics.value("forebay_peer_held_bytes") == 0.0).await;
+    eventually("all memory is released", || node.metrics.value("forebay_peer_held_bytes") == 0.0).await;
     release.notify_one();
     assert!(matches!(client.peer.fetch(EPOCH, whole(0), TIMEOUT).await, Ok(Fetched::Data { .. })));
     node.stop().await;

@@ -33,6 +33,8 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+use crate::polling::eventually;
+
 pub const CLUSTER: ClusterId = ClusterId([0xfb; 16]);
 pub const SERVER: NodeId = NodeId(1);
 pub const CLIENT: NodeId = NodeId(2);
@@ -168,18 +170,8 @@ impl Metrics {
 
     /// Waits until a metric satisfies `condition`.
     pub async fn until(&self, name: &str, condition: impl Fn(f64) -> bool) {
-        until(|| condition(self.value(name))).await;
+        eventually(name, || condition(self.value(name))).await;
     }
-}
-
-/// Polls until `condition` is true, and fails on timeout.
-pub async fn until(condition: impl Fn() -> bool) {
-    let waiting = async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, waiting).await.expect("timed out waiting for the condition");
 }
 
 /// A running peer server.

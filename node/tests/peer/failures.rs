@@ -7,9 +7,12 @@ use forebay_proto::cluster::frame::{Data, PayloadLength, PeerOp, ReplyBody, Requ
 use futures_util::future::join_all;
 use tokio::net::TcpListener;
 
-use crate::common::{
-    CLIENT, Cluster, EPOCH, Node, Provider, Raw, SERVER, TIMEOUT, connect, content, fetch, one_connection, open, pair,
-    until, whole,
+use crate::{
+    common::{
+        CLIENT, Cluster, EPOCH, Node, Provider, Raw, SERVER, TIMEOUT, connect, content, fetch, one_connection, open,
+        pair, whole,
+    },
+    polling::eventually,
 };
 
 /// The bound for events that must be detected immediately, with a margin for a busy machine.
@@ -24,7 +27,7 @@ async fn killed_node_is_detected_immediately_and_reconnected() {
     let client = connect(identity, address, PeerOptions { connections: 3, ..PeerOptions::default() });
     let requests = join_all((0..20).map(|chunk| client.peer.fetch(EPOCH, fetch(chunk, 0, 10), TIMEOUT)));
     let killing = async {
-        until(|| waiting.started() == 20).await;
+        eventually("20 requests have started", || waiting.started() == 20).await;
         let killed = Instant::now();
         node.kill().await;
         killed
@@ -32,7 +35,7 @@ async fn killed_node_is_detected_immediately_and_reconnected() {
     let (result, killed) = tokio::join!(requests, killing);
     assert!(killed.elapsed() < DETECTION_DEADLINE, "{:?}", killed.elapsed());
     assert!(result.iter().all(|result| matches!(result, Err(PeerError::Lost))), "{result:?}");
-    until(|| !client.peer.is_up()).await;
+    eventually("the peer is down", || !client.peer.is_up()).await;
     let began = Instant::now();
     assert_eq!(client.peer.fetch(EPOCH, whole(0), TIMEOUT).await, Err(PeerError::Down));
     println!("lost after {:?}, refused in {:?}", killed.elapsed(), began.elapsed());
@@ -40,7 +43,7 @@ async fn killed_node_is_detected_immediately_and_reconnected() {
     client.metrics.until("forebay_peer_up{node=\"1\"}", |up| up == 0.0).await;
 
     let node = Node::start_at(cluster.node(SERVER), Provider::full(), PeerServerOptions::default(), address).await;
-    until(|| client.peer.is_up()).await;
+    eventually("the peer is up", || client.peer.is_up()).await;
     assert!(matches!(client.peer.fetch(EPOCH, whole(0), TIMEOUT).await, Ok(Fetched::Data { .. })));
     client.metrics.until("forebay_peer_connections{side=\"out\"}", |count| count == 3.0).await;
     client.metrics.until("forebay_peer_up{node=\"1\"}", |up| up == 1.0).await;
@@ -85,7 +88,7 @@ async fn partial_chunk_is_discarded() {
     };
     let requests = async {
         loop {
-            until(|| client.peer.is_up()).await;
+            eventually("the peer is up", || client.peer.is_up()).await;
             match client.peer.fetch(EPOCH, whole(1), TIMEOUT).await {
                 // On a busy machine this connection may also time out, which fails its requests.
                 Err(PeerError::Lost | PeerError::Down) => {}
@@ -156,7 +159,7 @@ async fn close_releases_connections_and_memory() {
     let waiting = Provider::new(|_, _| std::future::pending::<Provided>());
     let (node, client) = pair(waiting.clone(), PeerServerOptions::default()).await;
     let closing = async {
-        until(|| waiting.started() == 1).await;
+        eventually("the request has started", || waiting.started() == 1).await;
         client.peer.close().await;
     };
     let (result, ()) = tokio::join!(client.peer.fetch(EPOCH, whole(0), TIMEOUT), closing);

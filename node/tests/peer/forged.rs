@@ -9,8 +9,9 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-use crate::common::{
-    CLIENT, Cluster, EPOCH, Node, Provider, Raw, SERVER, TIMEOUT, connect, fetch, one_connection, until,
+use crate::{
+    common::{CLIENT, Cluster, EPOCH, Node, Provider, Raw, SERVER, TIMEOUT, connect, fetch, one_connection},
+    polling::eventually,
 };
 
 /// Modifies bytes on their way to the node.
@@ -92,7 +93,7 @@ async fn modified_or_duplicated_record_closes_connection() {
         assert!(repeat || result == Err(PeerError::Lost), "{result:?}");
         node.metrics.until("forebay_peer_refused_total{reason=\"protocol\"}", |count| count == 1.0).await;
         assert!(provider.started() <= 2, "no request is executed twice");
-        until(|| client.peer.is_up()).await;
+        eventually("the peer is up", || client.peer.is_up()).await;
         let after = tokio::time::timeout(TIMEOUT, async {
             while !matches!(client.peer.fetch(EPOCH, fetch(2, 0, 10), TIMEOUT).await, Ok(Fetched::Data { .. })) {
                 tokio::time::sleep(Duration::from_millis(5)).await;

@@ -18,9 +18,12 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-use crate::common::{
-    CLIENT, Cluster, EPOCH, Node, Provider, Raw, SERVER, TIMEOUT, connect, content, fetch, hello, one_connection, open,
-    until, whole,
+use crate::{
+    common::{
+        CLIENT, Cluster, EPOCH, Node, Provider, Raw, SERVER, TIMEOUT, connect, content, fetch, hello, one_connection,
+        open, whole,
+    },
+    polling::eventually,
 };
 
 static PANICS: AtomicUsize = AtomicUsize::new(0);
@@ -109,7 +112,7 @@ async fn unsolicited_or_invalid_reply_closes_connection() {
         };
         let client_side = async {
             if index > 1 {
-                until(|| client.peer.is_up()).await;
+                eventually("the peer is up", || client.peer.is_up()).await;
             }
             client.peer.fetch(EPOCH, fetch(0, 0, 100), TIMEOUT).await
         };
@@ -117,7 +120,7 @@ async fn unsolicited_or_invalid_reply_closes_connection() {
         assert_eq!(result, Err(PeerError::Lost), "{name}");
         let metric = "forebay_peer_refused_total{reason=\"protocol\"}";
         client.metrics.until(metric, |count| count == f64::from(index)).await;
-        until(|| !client.peer.is_up()).await;
+        eventually("the peer is down", || !client.peer.is_up()).await;
     }
     client.peer.close().await;
 }
@@ -236,7 +239,7 @@ async fn no_stream_of_replies_breaks_a_peer() {
             let _ = raw.stream.write_all(&stream).await;
         };
         let client_side = async {
-            until(|| client.peer.is_up()).await;
+            eventually("the peer is up", || client.peer.is_up()).await;
             let wanted = [fetch(1, 0, 300), fetch(2, 0, 40), fetch(3, 0, 5)];
             futures_util::future::join_all(wanted.map(|fetch| client.peer.fetch(EPOCH, fetch, TIMEOUT))).await
         };
@@ -254,7 +257,7 @@ async fn no_stream_of_replies_breaks_a_peer() {
                 }
             }
         }
-        until(|| !client.peer.is_up()).await;
+        eventually("the peer is down", || !client.peer.is_up()).await;
     }
     println!("{right} requests were answered, {lost} lost");
     assert!(right > 0 && lost > 0);

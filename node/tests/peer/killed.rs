@@ -13,8 +13,9 @@ use forebay_proto::cluster::NodeId;
 use futures_util::future::join_all;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::common::{
-    CLIENT, CLUSTER, Cluster, EPOCH, Node, Provider, SERVER, TIMEOUT, connect, content, data, until, whole,
+use crate::{
+    common::{CLIENT, CLUSTER, Cluster, EPOCH, Node, Provider, SERVER, TIMEOUT, connect, content, data, whole},
+    polling::eventually,
 };
 
 /// A chunk that the child never delivers, so that a request is always in flight when it is killed.
@@ -104,7 +105,7 @@ async fn killed_or_frozen_process_is_detected() {
             let pid = Pid::from_raw(process.0.id().try_into().unwrap()).unwrap();
             kill_process(pid, signal).unwrap();
             let killed = Instant::now();
-            until(|| !client.peer.is_up()).await;
+            eventually("the peer is down", || !client.peer.is_up()).await;
             killed.elapsed()
         };
         let never = client.peer.fetch(EPOCH, whole(STALLED_CHUNK), TIMEOUT);

@@ -10,4 +10,6 @@ mod handshake;
 mod hostile;
 mod kernel_tls;
 mod killed;
+#[path = "../common/polling.rs"]
+mod polling;
 mod requests;

@@ -16,9 +16,12 @@ use forebay_proto::cluster::{
 use futures_util::future::join_all;
 use tokio::sync::{Barrier, Notify};
 
-use crate::common::{
-    CLIENT, EPOCH, Node, Provider, SERVER, TIMEOUT, connect, content, data, fetch, one_connection, open, pair, until,
-    whole,
+use crate::{
+    common::{
+        CLIENT, EPOCH, Node, Provider, SERVER, TIMEOUT, connect, content, data, fetch, one_connection, open, pair,
+        whole,
+    },
+    polling::eventually,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -124,7 +127,7 @@ async fn heavily_used_connection_is_replaced_without_losing_requests() {
     let (node, client) = pair(provider.clone(), PeerServerOptions::default()).await;
     let slow = client.peer.fetch(EPOCH, whole(0), 10 * TIMEOUT);
     let many = async {
-        until(|| provider.started() == 1).await;
+        eventually("the request has started", || provider.started() == 1).await;
         for _ in 0..340 {
             for result in join_all((0..100).map(|at| client.peer.fetch(EPOCH, fetch(1, at, 1), TIMEOUT))).await {
                 assert!(matches!(result, Ok(Fetched::Data { .. })), "{result:?}");
@@ -144,7 +147,7 @@ async fn slow_request_does_not_block_others() {
     let (node, client) = pair(provider.clone(), PeerServerOptions::default()).await;
     let slow = client.peer.fetch(EPOCH, whole(0), TIMEOUT);
     let quick = async {
-        until(|| provider.started() == 1).await;
+        eventually("the request has started", || provider.started() == 1).await;
         for chunk in 1..20 {
             assert!(matches!(client.peer.fetch(EPOCH, whole(chunk), TIMEOUT).await, Ok(Fetched::Data { .. })));
         }
@@ -214,7 +217,7 @@ async fn cancellation_stops_request_at_serving_node() {
             tokio::spawn(async move { client.peer.fetch(EPOCH, whole(0), TIMEOUT).await })
         })
         .collect();
-    until(|| alive.load(Ordering::SeqCst) == 8).await;
+    eventually("8 requests are running", || alive.load(Ordering::SeqCst) == 8).await;
     tasks.iter().for_each(|task| task.abort());
     node.metrics.until("forebay_peer_served_total{outcome=\"cancelled\"}", |count| count == 10.0).await;
     assert_eq!(alive.load(Ordering::SeqCst), 0);
@@ -224,7 +227,7 @@ async fn cancellation_stops_request_at_serving_node() {
     let late = join_all((0..200).map(|_| client.peer.fetch(EPOCH, fetch(0, 0, 1), Duration::from_millis(200)))).await;
     assert!(late.iter().all(|result| *result == Err(PeerError::Deadline)), "{late:?}");
     assert!(began.elapsed() < Duration::from_secs(5));
-    until(|| alive.load(Ordering::SeqCst) == 0).await;
+    eventually("no request is running", || alive.load(Ordering::SeqCst) == 0).await;
     let after = join_all((1..200).map(|chunk| client.peer.fetch(EPOCH, fetch(chunk, 0, 1), TIMEOUT))).await;
     assert!(after.iter().all(|result| matches!(result, Ok(Fetched::Data { .. }))));
     node.stop().await;
@@ -270,7 +273,7 @@ async fn draining_node_completes_started_requests() {
     let (node, client) = pair(provider.clone(), PeerServerOptions::default()).await;
     let requests = join_all((0..12).map(|chunk| client.peer.fetch(EPOCH, whole(chunk), TIMEOUT)));
     let draining = async {
-        until(|| provider.started() == 8).await;
+        eventually("8 requests have started", || provider.started() == 8).await;
         node.drain();
         // Queued requests are refused before the started ones complete.
         node.metrics.until("forebay_peer_served_total{outcome=\"refused\"}", |count| count == 4.0).await;
