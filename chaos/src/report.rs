@@ -133,7 +133,7 @@ impl Report {
             let (label, reason) = match verdict {
                 Verdict::Holds(reason) => ("holds", reason),
                 Verdict::Broken(reason) => ("**broken**", reason),
-                Verdict::Inconclusive(reason) => ("not judged", reason),
+                Verdict::Inconclusive(reason) => ("inconclusive", reason),
             };
             let _ = writeln!(text, "| {name} | {label} | {} |", reason.replace('|', "\\|"));
         }

@@ -159,7 +159,7 @@ fn terminate(fleet: &mut Cluster<'_>, node: usize, notice: Option<Duration>) -> 
     check_all_serve(fleet)
 }
 
-/// Checks the metrics that each node publishes to CloudWatch once a minute.
+/// Waits for the cluster's metrics in CloudWatch, checks their values, and checks that no node reports a problem.
 fn check_cloudwatch(fleet: &Cluster<'_>) -> Result<()> {
     let mut data = Vec::new();
     fleet.wait_until("CloudWatch has metrics", |fleet| {

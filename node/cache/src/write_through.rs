@@ -215,7 +215,7 @@ impl CachedSource {
         self.context.remote.open_to_write(&for_client(user), &file.id()).await
     }
 
-    /// Commits written data to stable storage and returns the source's write verifier.
+    /// Sends COMMIT to the source and returns its write verifier. A standalone node caches the returned attributes.
     pub async fn commit(&self, user: &Credentials, file: &CachedFile) -> Result<u64, SourceError> {
         let stamp = self.attributes.stamp_request();
         let committed = self.context.remote.commit(&for_client(user), &file.id()).await;

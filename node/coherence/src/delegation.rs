@@ -6,7 +6,7 @@
 //! and its grants.
 //!
 //! Lock order: the coherence state (`inner`) first, then the table. A registration and a grant each hold `inner` while
-//! they consult the table, so a file never has both a grant and a write delegation.
+//! they consult the table, so a file owner never has both a grant and a write delegation record for one file.
 //!
 //! Three questions about write delegations have separate answers:
 //!

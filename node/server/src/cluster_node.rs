@@ -22,6 +22,7 @@ impl Server {
     ///
     /// Failed nodes are fenced at `sources`. `links` encrypts relayed calls, and `client_address`, at which clients
     /// reach this node directly, enables pNFS. If Kerberos is enabled, its contexts are shared with the other nodes.
+    /// The caller must make the result the host of `registry`, or the node receives no recalls from its peers.
     pub fn into_cluster_node(
         self,
         cluster: &Cluster,

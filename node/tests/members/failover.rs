@@ -154,7 +154,7 @@ async fn mutations_retransmitted_after_failover_return_original_result() {
     assert!(farm.metrics(2).contains("forebay_nfs_repeated_total 4"), "{}", farm.metrics(2));
 }
 
-/// A client polls for locks and jobs that another client has taken. Its refused calls stay refused after a failover.
+/// After a failover, calls that failed before still fail. A REMOVE that was executed succeeds on one retry only.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failover_turns_a_refusal_into_success_only_with_proof() {
     let mut farm = three_nodes(&[]);

@@ -178,7 +178,7 @@ impl Random {
     }
 }
 
-/// `FOREBAY_FUZZ_SEED` and `FOREBAY_FUZZ_ROUNDS` choose other mutations, and more of them.
+/// Returns the random generator and the number of rounds, set by `FOREBAY_FUZZ_SEED` and `FOREBAY_FUZZ_ROUNDS`.
 fn rounds() -> (Random, u64) {
     let setting = |name: &str, default| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));
     let (seed, rounds) = (setting("FOREBAY_FUZZ_SEED", 1_u64), setting("FOREBAY_FUZZ_ROUNDS", 300));

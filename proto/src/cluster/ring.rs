@@ -213,7 +213,8 @@ fn position(key: FileKey, stripe: Stripe) -> u64 {
     xxh3_64_with_seed(&bytes, KEY_SEED) & !MEMBER_MASK
 }
 
-/// Returns the position of a node's point. The input is longer than a key, so XXH3 takes a different code path.
+/// Returns the ring position of a node's point. The input length differs from a key's, so that XXH3 does not map points
+/// and keys to the same positions (decision 12).
 fn point_hash(node: NodeId, point: u64) -> u64 {
     let mut bytes = [0; 24];
     bytes[..8].copy_from_slice(&node.0.to_le_bytes());

@@ -264,7 +264,7 @@ impl AttributeCache {
         info.access.ok_or(SourceError::UNSUPPORTED)
     }
 
-    /// Marks the object as gone if the error shows that it no longer exists. Returns the error.
+    /// Marks the object as gone if `error` is `Stale` or `BadHandle`. Returns `error` unchanged.
     pub(crate) fn mark_if_stale(&self, file: &CachedFile, error: SourceError) -> SourceError {
         if matches!(error, SourceError::Stale | SourceError::BadHandle) {
             file.state().gone = true;

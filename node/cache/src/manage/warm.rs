@@ -122,7 +122,8 @@ impl Target {
 }
 
 impl Warmer<'_> {
-    /// Counts the files of a step and queues those that need work.
+    /// Queues the files of a step that are not cached, deferring recently modified ones. Cached files are counted as
+    /// done, and queued for pinning if requested.
     fn enqueue(&self, step: Step, queue: &mut Queue) {
         let mut present = Vec::new();
         for entry in self.target.select(step, self.progress) {

@@ -215,7 +215,8 @@ impl ReplayWitness {
         is_first
     }
 
-    /// Notes that a recorded call has finished and its reply is about to be sent.
+    /// Queues a finished call, so that its record at the witness is removed after `ANSWERED_AFTER`. Called just before
+    /// the reply is sent. Does nothing if the queue is full.
     pub fn end_call(&self, client: ClientId, digest: u64) {
         let mut finished = self.finished.lock();
         if finished.len() < CALLS_MAX {

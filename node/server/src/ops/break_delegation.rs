@@ -42,7 +42,7 @@ pub async fn begin<'a>(cx: &Context<'a>, node: &ExportObject) -> Result<Option<M
         return Ok(None);
     }
     // Clients keep using delegations from before a server restart until they notice it.
-    let is_standalone = !cx.server.is_clustered();
+    let is_standalone = cx.server.delegation_registry().is_none();
     if is_standalone && cx.server.in_grace() && cx.server.delegation_mode(&node.export) != Delegations::Off {
         // GRACE is not a valid status for every operation.
         return Err(Status::Delay);

@@ -158,7 +158,7 @@ impl Server {
         let is_expired = match self.presence(client, &clients) {
             Presence::Local => clients.is_expired(client, self.lease_ms(), self.now()),
             Presence::Expected => false,
-            // In a cluster it may be at another node.
+            // A standalone node has removed it, so its leftover state can go. In a cluster it may be at another node.
             Presence::Absent => !self.is_clustered(),
         };
         if is_expired {

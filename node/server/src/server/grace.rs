@@ -49,11 +49,12 @@ impl Server {
     /// reclaiming, and opens with a `deny` mode, since other opens are not known yet. After a restore from backup it
     /// blocks all clients.
     pub fn in_grace_for(&self, client: &ClientShared, deny: bool) -> bool {
-        self.grace.blocks(LockingRequest {
-            has_deny_mode: deny,
-            is_reclaiming: !client.reclaim_complete(),
-            are_locks_reserved: self.is_clustered(),
-        })
+        self.in_grace()
+            && self.grace.blocks(LockingRequest {
+                has_deny_mode: deny,
+                is_reclaiming: !client.reclaim_complete(),
+                are_locks_reserved: self.is_clustered(),
+            })
     }
 
     /// Returns the number of clients that may still reclaim, and the milliseconds of grace left.

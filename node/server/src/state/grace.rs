@@ -4,7 +4,7 @@
 //! tracks orphaned clients, which may reclaim at any node.
 //!
 //! Invariant: only [`Grace::end`] ends the grace period. The server calls it once the metadata store has removed the
-//! clients that did not return, and until then every tick reports that the period may end.
+//! clients that did not return. If that fails, the next tick reports again that the period may end.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -43,7 +43,7 @@ impl Recovery {
         self.expected.len()
     }
 
-    /// Milliseconds left.
+    /// Returns the milliseconds left in the grace period, or 0 if there is none.
     pub fn left_ms(&self, now: Now) -> u64 {
         self.ends.map_or(0, |ends| ends.since(now))
     }

@@ -3,11 +3,12 @@
 //! **Fine clock.** Since Linux 6.13, ext4, xfs, btrfs and tmpfs have multigrain timestamps: if `ctime` was read since
 //! it was last set, the next change gets a fresh nanosecond timestamp. Any two observed states then differ in `ctime`,
 //! and the change attribute is `ctime` in nanoseconds. Directories on tmpfs do not follow this rule and are treated as
-//! coarse. Offsets are consecutive, so `ctime + offset` grows from state to state even if ticks are short.
+//! coarse.
 //!
 //! **Coarse clock.** Elsewhere `ctime` advances every 1 to 10 ms (1 to 2 s on some file systems), so a second change
 //! within a tick does not alter it. The change attribute is then `ctime + offset`. The offset is at most half a
-//! millisecond, so values of different ticks never collide.
+//! millisecond, so values of different ticks never collide. Offsets are consecutive, so `ctime + offset` grows from
+//! state to state even if ticks are short.
 //!
 //! - Each mutation through this source takes a new offset from a counter and stores it with the tick in a bounded
 //!   table. All states within a tick differ, and the value is stable while the entry exists.

@@ -98,7 +98,7 @@ fn add(sum: History, other: &History) -> History {
     History { served, ..sum }
 }
 
-/// As [`Tiers::settle`], for each step.
+/// Subtracts `passed` from `peer` in each time step, so that data fetched for another node is counted only once.
 fn net_of_peers(mut history: History) -> History {
     let Tiers { peer, passed, .. } = &mut history.served;
     peer.iter_mut().zip(std::mem::take(passed)).for_each(|(peer, passed)| *peer = peer.saturating_sub(passed));
