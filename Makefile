@@ -26,6 +26,7 @@ WITH_ROCKSDB = ROCKSDB_LIB_DIR=$$(CARGO=$(CARGO) meta/rocksdb $(BUILD)/rocksdb $
 RELEASED = $(call WITH_ROCKSDB,2);
 # Clippy runs while the tests are built, because a separate run would compile everything twice.
 TESTED = $(call WITH_ROCKSDB,0) RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings__CLIPPY_HACKERY__;
+RUNNER := --config 'target."cfg(all())".runner=["$(CURDIR)/chaos/run-suite"]'
 DIST_TOOLS := $(BUILD)/dist-tools
 # C libraries that let `make dist ARCH=…` run a foreign binary to generate its man pages.
 LIBC_x86_64 := libc6-amd64-cross
@@ -63,7 +64,7 @@ test: fmt deps-test deps-fleet ## run all CI checks, fastest first
 	chaos/check-python $(BUILD)/python-tools
 	@# This also builds the binary. A separate build would recompile its dependencies with fewer features.
 	$(TESTED) $(CARGO) test --locked --workspace --all-targets --no-run
-	$(TESTED) status=0; $(FLEET_FILES) || status=1; $(CARGO) test --locked --workspace --no-fail-fast || status=1; exit $$status
+	$(TESTED) status=0; $(FLEET_FILES) || status=1; $(CARGO) test --locked --workspace --no-fail-fast $(RUNNER) || status=1; exit $$status
 
 test-fleet: deps-test deps-fleet ## test Terraform, the image, units, alerts, dashboard and Auto Scaling, without AWS
 	$(TESTED) $(CARGO) test --locked --workspace --all-targets --no-run

@@ -104,15 +104,22 @@ async fn layouts_direct_clients_to_stripe_owners() {
     }
     // `forebay doctor` reports a client that never requests a layout.
     let old = farm.client(0, "old").await;
-    let admin = farm.admin(0).to_string();
-    let doctor_task = tokio::task::spawn_blocking(move || {
-        let mut doctor = std::process::Command::new(env!("CARGO_BIN_EXE_forebay"));
-        doctor.args(["doctor", "--interval", "1", "--admin", &admin]).output().unwrap()
-    });
-    while !doctor_task.is_finished() {
-        run(&old, ops::at_then("/tree/large", [ops::read(Stateid::ANONYMOUS, 4 << 20, 1024)])).await;
+    let mut output = String::new();
+    // The report needs a minimum number of reads, for which a slow machine needs a longer interval.
+    for interval in ["1", "4", "16"] {
+        let admin = farm.admin(0).to_string();
+        let doctor_task = tokio::task::spawn_blocking(move || {
+            let mut doctor = std::process::Command::new(env!("CARGO_BIN_EXE_forebay"));
+            doctor.args(["doctor", "--interval", interval, "--admin", &admin]).output().unwrap()
+        });
+        while !doctor_task.is_finished() {
+            run(&old, ops::at_then("/tree/large", [ops::read(Stateid::ANONYMOUS, 4 << 20, 1024)])).await;
+        }
+        output = String::from_utf8_lossy(&doctor_task.await.unwrap().stdout).into_owned();
+        if output.contains("old (forebay ") {
+            break;
+        }
     }
-    let output = String::from_utf8_lossy(&doctor_task.await.unwrap().stdout).into_owned();
     assert!(output.contains("old (forebay ") && output.contains("nfs_layout_flexfiles"), "{output}");
     assert!(!output.contains("a (forebay "), "a client that uses layouts is not reported: {output}");
     std::os::unix::fs::chown(farm.home.path().join("tree/large"), Some(7), Some(8)).unwrap();
