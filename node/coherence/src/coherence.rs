@@ -10,6 +10,8 @@
 //!   metadata store declares that node failed, or one peer lease after its acquisition if that node has restarted. A
 //!   writer that is still alive then repeats the invalidation.
 
+mod delegation;
+
 use std::{
     collections::HashMap,
     sync::{
@@ -34,11 +36,12 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
+use self::delegation::{Registry, RingTransition};
+pub(super) use super::messages::RPC_TIMEOUT;
 use super::{
     DRIFT_MS, Grant, GrantHolder, GrantRequest, Heartbeat, Owner, RingHistory, TICK_MS,
-    delegation::{Registry, RingTransition},
-    intent::{INTENT_TIMEOUT, RemoteIntent, RemoteIntentId, RemoteIntentRequest},
     messages::{FileRequest, Message, NameResolution, Response},
+    remote_intent::{INTENT_TIMEOUT, RemoteIntent, RemoteIntentId, RemoteIntentRequest},
 };
 #[doc(hidden)]
 pub use crate::compat::coherence::*;
@@ -56,8 +59,6 @@ const RING_WAIT: Duration = Duration::from_secs(1);
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(30);
 /// Timeout of a request that the file owner may have to pass to the source.
 const SOURCE_RPC_TIMEOUT: Duration = Duration::from_secs(8);
-/// Timeout of a request that does not involve the source.
-pub(super) const RPC_TIMEOUT: Duration = Duration::from_millis(900);
 /// Maximum number of invalidation reports that are retried concurrently.
 const REPEATED_REPORTS_MAX: usize = 1024;
 
@@ -122,7 +123,7 @@ pub struct Coherence {
     /// Number of invalidations received from file owners.
     invalidations: AtomicU64,
     /// The delegation registry. Lock order: `inner` first, then the registry's locks.
-    pub(super) registry: Registry,
+    registry: Registry,
     /// Permits for reports of source versions that are repeated in the background.
     pub(super) repeated_reports: Arc<tokio::sync::Semaphore>,
     pub(super) stop: CancellationToken,

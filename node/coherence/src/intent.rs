@@ -45,8 +45,7 @@ use forebay_meta::state::{FileKey, NodeId};
 use forebay_vfs::{FileAttributes, ObjectId, SourceError};
 use tokio::sync::watch;
 
-pub use self::file_owner::INTENT_TIMEOUT;
-pub(crate) use self::file_owner::{RemoteIntent, RemoteIntentId, RemoteIntentRequest};
+pub use super::remote_intent::INTENT_TIMEOUT;
 use super::{
     coherence::{Coherence, Route},
     messages::{FileRequest, NameResolution, Response},

@@ -17,7 +17,6 @@
 
 pub mod coherence;
 mod compat;
-mod delegation;
 mod holder;
 pub mod intent;
 mod invalidation;
@@ -25,6 +24,7 @@ mod last_change;
 pub mod messages;
 mod owner;
 mod ownership;
+mod remote_intent;
 mod ring_history;
 pub mod shared_intent;
 mod stamp;

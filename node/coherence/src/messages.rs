@@ -18,12 +18,12 @@ use forebay_vfs::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{
-    coherence::RPC_TIMEOUT,
-    owner::{HeartbeatReply, Refusal},
-};
+use super::owner::{HeartbeatReply, Refusal};
 #[doc(hidden)]
 pub use crate::compat::messages::*;
+
+/// Timeout of a request that does not involve the source.
+pub(super) const RPC_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// Maximum number of lookup targets in one request: more than any source accepts in one round trip.
 pub const TARGETS_MAX: usize = 1_024;

@@ -13,10 +13,17 @@ use forebay_cluster::View;
 use forebay_meta::state::{FileKey, NodeId, NodeState, RingRecord};
 use forebay_proto::cluster::{Ring as Placement, RingEpoch, Stripe, Weight};
 
-use super::{GrantHolder, MutationId, Owner, Ownership, delegation::replicas};
+use super::{GrantHolder, MutationId, Owner, Ownership};
 
 /// Number of former rings whose stripe owners are still tried for data.
 const FORMER_MAX: usize = 8;
+/// Number of registry replicas, in addition to the home node. Several Spot instances can be reclaimed at once.
+pub(crate) const REGISTRY_REPLICAS: usize = 3;
+
+/// The registry replicas of a file: its file owner and that node's successors.
+pub(crate) fn replicas(ring: &Placement, file: FileKey) -> impl Iterator<Item = NodeId> {
+    std::iter::once(ring.file_owner(file)).chain(ring.successors(file).take(REGISTRY_REPLICAS - 1))
+}
 /// Number of rings in the history of file ownership.
 const HISTORY_MAX: usize = 4;
 

@@ -1,63 +1,21 @@
 //! The file owner's side of write intents: recalls delegations, invalidates grants, and tracks other nodes' intents.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use bytes::Bytes;
-use forebay_meta::state::{FileKey, NodeId, NodeRecord, NodeState};
-use forebay_vfs::{FileAttributes, ObjectId, SourceError};
+use forebay_meta::state::FileKey;
+use forebay_vfs::{FileAttributes, SourceError};
 
 use super::ACQUIRE_TIMEOUT;
 use crate::{
-    INTENT_TIMEOUT_MS, PEER_LEASE_MS, Refusal,
+    Refusal,
     coherence::{Coherence, RETRY_DELAY, RPC_TIMEOUT},
     messages::{Message, Response},
     owner::{Admission, IntentId, IntentRequest, PendingInvalidation, Readiness},
+    remote_intent::{RemoteIntent, RemoteIntentId, RemoteIntentRequest},
 };
 
-/// Time after which another node's write intent expires.
-pub const INTENT_TIMEOUT: Duration = Duration::from_millis(INTENT_TIMEOUT_MS);
 /// Maximum number of write intents that other nodes can have here.
 const REMOTE_INTENTS_MAX: usize = 64 << 10;
-
-/// Identifies another node's write intent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct RemoteIntentId {
-    pub(crate) node: NodeId,
-    /// The number that the writing node assigned.
-    pub(crate) number: u64,
-}
-
-impl RemoteIntentId {
-    /// Whether the writing process is gone and its requests to the source are over. The metadata store never declares a
-    /// node failed that restarts at once, so such a node is given the same time that a failure would take.
-    pub(crate) fn is_orphaned(self, node: &NodeRecord, since: Instant) -> bool {
-        // The upper 32 bits of a number are the boot epoch of its process.
-        let is_earlier_boot = self.number >> 32 < u64::from(node.epoch);
-        node.state == NodeState::Lost || is_earlier_boot && since.elapsed() > Duration::from_millis(PEER_LEASE_MS)
-    }
-}
-
-/// Another node's write intent on an object that this node owns.
-pub(crate) struct RemoteIntent {
-    /// Its ID at this file owner.
-    id: IntentId,
-    key: FileKey,
-    export: String,
-    object: ObjectId,
-    ticket: Option<u64>,
-    pub(crate) since: Instant,
-}
-
-/// Another node's request for a write intent. See [`crate::messages::FileRequest::Hold`].
-pub(crate) struct RemoteIntentRequest {
-    pub(crate) id: RemoteIntentId,
-    /// The epoch of the ring by which that node chose this file owner.
-    pub(crate) epoch: u64,
-    pub(crate) object: ObjectId,
-    /// That node's sequence number for the mutation.
-    pub(crate) number: u64,
-    pub(crate) names: Vec<Bytes>,
-}
 
 impl Coherence {
     /// Acquires a write intent on an object that this node owns, once delegations and grants are gone.

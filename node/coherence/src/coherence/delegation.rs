@@ -35,8 +35,8 @@ use forebay_meta::state::{FileKey, NodeId};
 use forebay_vfs::delegation::{DelegationHost, DelegationReturn};
 use parking_lot::Mutex;
 
+pub(crate) use self::handover::RingTransition;
 use self::{handover::RecentFailures, hint::WriteDelegationHint, table::DelegationTable};
-pub(crate) use self::{handover::RingTransition, table::replicas};
 
 /// One node's state in the delegation registry.
 pub(crate) struct Registry {

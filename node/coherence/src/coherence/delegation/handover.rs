@@ -17,9 +17,12 @@ use tokio::sync::mpsc;
 use super::{
     messages::{Message, PAGE_MAX, Response},
     protocol::{FetchedRecords, RETRY_TIMEOUT},
-    table::{HandoverPlan, KeySnapshot, REGISTRY_REPLICAS, RecordKey},
+    table::{HandoverPlan, KeySnapshot, RecordKey},
 };
-use crate::coherence::{Coherence, RETRY_DELAY};
+use crate::{
+    coherence::{Coherence, RETRY_DELAY},
+    ring_history::REGISTRY_REPLICAS,
+};
 
 /// If as many nodes as there are replicas fail within this time, records may have been lost.
 const FAILURE_WINDOW: Duration = Duration::from_secs(10);

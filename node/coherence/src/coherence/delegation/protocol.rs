@@ -26,9 +26,12 @@ use futures_util::future::join_all;
 
 use super::{
     messages::{Message, PAGE_MAX, Response},
-    table::{DelegationTable, replicas},
+    table::DelegationTable,
 };
-use crate::coherence::{Coherence, RETRY_DELAY, RPC_TIMEOUT, Route};
+use crate::{
+    coherence::{Coherence, RETRY_DELAY, RPC_TIMEOUT, Route},
+    ring_history::replicas,
+};
 
 /// How long a registry request is retried, for example to a node that has just started or become a replica.
 pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(3);

@@ -19,6 +19,8 @@ use forebay_proto::cluster::Ring as Placement;
 use forebay_vfs::delegation::{DelegationRecord, DelegationReturn, ExpiringSet, RecallCooldown};
 use serde::{Deserialize, Serialize};
 
+use crate::ring_history::replicas;
+
 /// Maximum number of records, at about 400 bytes each.
 const RECORDS_MAX: usize = 1 << 20;
 /// How long a file counts as recently written after its write delegation ended.
@@ -30,8 +32,6 @@ const ORPHAN_RESET_MS: u64 = 5_000;
 /// How long records count as incomplete after a possible loss: the longest client lease, four minutes.
 const INCOMPLETE_MS: u64 = 240_000;
 
-/// Number of registry replicas, in addition to the home node. Several Spot instances can be reclaimed at once.
-pub const REGISTRY_REPLICAS: usize = 3;
 /// The highest possible file key.
 const LAST_FILE: FileKey = FileKey { fsid: u32::MAX, fileid: u64::MAX };
 
@@ -142,11 +142,6 @@ impl HandoverPlan {
         }
         plan
     }
-}
-
-/// The registry replicas of a file: its file owner and that node's successors.
-pub fn replicas(ring: &Placement, file: FileKey) -> impl Iterator<Item = NodeId> {
-    std::iter::once(ring.file_owner(file)).chain(ring.successors(file).take(REGISTRY_REPLICAS - 1))
 }
 
 impl DelegationTable {
