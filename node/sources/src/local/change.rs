@@ -21,7 +21,7 @@
 //!   500,000.
 //!
 //! Limitation: with a coarse clock, an out-of-band change that follows one of our mutations in the same tick is
-//! detected only when the object changes again.
+//! detected only when the object changes again, unless it is a directory that `change_info` watches.
 
 use std::{
     hash::{BuildHasher, RandomState},
@@ -61,6 +61,11 @@ impl CoarseChanges {
     /// Records a mutation through this source that left the object's `ctime` at `changed`.
     pub(super) fn record(&self, object: u128, changed: Time) {
         self.entries.insert(object, (nanoseconds(changed), self.next_offset()));
+    }
+
+    /// Discards an object's entry after an out-of-band change, which may have left its `ctime` as it was.
+    pub(super) fn discard(&self, object: u128) {
+        self.entries.remove(&object);
     }
 
     /// The change attribute of an object whose `ctime` is `changed`; `now` is the coarse clock.

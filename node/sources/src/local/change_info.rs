@@ -5,7 +5,8 @@
 //! module watches it with inotify and matches the events against the node's own mutations.
 //!
 //! The event for an out-of-band change can arrive just after its effect became visible. If a mutation was reported as
-//! atomic by then, the directory is touched, so that the client sees a new change attribute.
+//! atomic by then, the directory is touched, so that the client sees a new change attribute. Otherwise it is enough to
+//! discard the directory's recorded offset, behind which a coarse clock would hide the change.
 
 use std::{
     collections::HashMap,
@@ -60,6 +61,14 @@ struct Directory {
     reported_atomic: bool,
 }
 
+/// An out-of-band change of a directory.
+#[derive(Debug)]
+struct OutOfBand {
+    directory: Arc<LocalFile>,
+    /// A mutation that was reported as atomic may have overlapped it.
+    needs_touch: bool,
+}
+
 #[derive(Debug)]
 struct Queue {
     fd: OwnedFd,
@@ -90,13 +99,13 @@ impl Queue {
         Ok(Self { fd, watches: HashMap::new(), directories: HashMap::new(), is_used: true })
     }
 
-    /// Processes all pending events. Returns the directories that must be touched.
-    fn catch_up(&mut self) -> Vec<Arc<LocalFile>> {
-        let mut to_touch = Vec::new();
+    /// Processes all pending events. Returns the out-of-band changes among them.
+    fn catch_up(&mut self) -> Vec<OutOfBand> {
+        let mut changes = Vec::new();
         let (watches, directories) = (&mut self.watches, &mut self.directories);
         take_events(&self.fd, |event| {
             let Some(event) = event else {
-                return to_touch.extend(directories.values_mut().filter_map(Directory::record_out_of_band));
+                return changes.extend(directories.values_mut().map(Directory::record_out_of_band));
             };
             let Some(directory) = directories.get_mut(&event.wd()) else { return };
             if event.events().contains(ReadFlags::IGNORED) {
@@ -112,10 +121,10 @@ impl Queue {
             } else {
                 EntryChange::Removed(name)
             }) {
-                to_touch.extend(directory.record_out_of_band());
+                changes.push(directory.record_out_of_band());
             }
         });
-        to_touch
+        changes
     }
 }
 
@@ -126,10 +135,9 @@ impl Directory {
         found.map(|at| self.expected.swap_remove(at)).is_some()
     }
 
-    /// Records an out-of-band change. Returns the directory if it must be touched.
-    fn record_out_of_band(&mut self) -> Option<Arc<LocalFile>> {
+    fn record_out_of_band(&mut self) -> OutOfBand {
         self.changes += 1;
-        std::mem::take(&mut self.reported_atomic).then(|| self.file.clone())
+        OutOfBand { directory: self.file.clone(), needs_touch: std::mem::take(&mut self.reported_atomic) }
     }
 }
 
@@ -139,7 +147,7 @@ impl LocalSource {
         if !dir.mount.supports_inotify || dir.kind() != FileKind::Directory {
             return None;
         }
-        let (pending, to_touch) = {
+        let (pending, changes) = {
             let mut queue = self.change_tracker.queue.lock();
             if queue.is_none() {
                 *queue = Queue::new().ok();
@@ -147,30 +155,30 @@ impl LocalSource {
             let queue = queue.as_mut()?;
             self.change_tracker.is_active.store(true, Ordering::Release);
             queue.is_used = true;
-            let to_touch = queue.catch_up();
-            (queue.begin(dir, name), to_touch)
+            let changes = queue.catch_up();
+            (queue.begin(dir, name), changes)
         };
-        self.touch_directories(to_touch);
+        self.expose_changes(changes);
         pending
     }
 
     /// Completes a mutation and returns whether it was atomic. `is_done`: the mutation changed the name.
     pub(super) fn end_mutation(&self, pending: PendingMutation, name: EntryChange<'_>, is_done: bool) -> bool {
-        let (is_atomic, to_touch) = {
+        let (is_atomic, changes) = {
             let mut queue = self.change_tracker.queue.lock();
             let Some(queue) = queue.as_mut() else { return false };
-            let mut to_touch = queue.catch_up();
-            (queue.end(&pending, name, is_done, &mut to_touch), to_touch)
+            let mut changes = queue.catch_up();
+            (queue.end(&pending, name, is_done, &mut changes), changes)
         };
-        self.touch_directories(to_touch);
+        self.expose_changes(changes);
         is_atomic
     }
 
     /// Processes pending events. Call this before returning a directory's attributes.
     pub(super) fn process_change_events(&self) {
         if self.change_tracker.is_active.load(Ordering::Acquire) {
-            let to_touch = self.change_tracker.queue.lock().as_mut().map(Queue::catch_up);
-            self.touch_directories(to_touch.unwrap_or_default());
+            let changes = self.change_tracker.queue.lock().as_mut().map(Queue::catch_up);
+            self.expose_changes(changes.unwrap_or_default());
         }
     }
 
@@ -188,13 +196,17 @@ impl LocalSource {
             done
         };
         // Process the events that arrived since the check above.
-        self.touch_directories(done.map(|mut queue| queue.catch_up()).unwrap_or_default());
+        self.expose_changes(done.map(|mut queue| queue.catch_up()).unwrap_or_default());
     }
 
-    /// Touches the directories, so that clients see a new change attribute and revalidate.
-    fn touch_directories(&self, directories: Vec<Arc<LocalFile>>) {
+    /// Gives the changed directories new change attributes, so that clients revalidate.
+    fn expose_changes(&self, changes: Vec<OutOfBand>) {
         let root = Credentials { uid: 0, gid: 0, groups: Arc::from([]) };
-        for directory in directories {
+        for OutOfBand { directory, needs_touch } in changes {
+            self.changes.discard(directory.key);
+            if !needs_touch {
+                continue;
+            }
             // Setting `atime` to its current value updates only `ctime`.
             let touched = self.stat_attributes(&directory).and_then(|attrs| {
                 let set = SetAttributes { accessed: Some(SetTime::To(attrs.accessed)), ..SetAttributes::default() };
@@ -235,7 +247,7 @@ impl Queue {
         pending: &PendingMutation,
         name: EntryChange<'_>,
         is_done: bool,
-        to_touch: &mut Vec<Arc<LocalFile>>,
+        changes: &mut Vec<OutOfBand>,
     ) -> bool {
         // The directory may have been removed in the meantime.
         let Some(directory) = self.directories.get_mut(&pending.wd) else { return false };
@@ -243,7 +255,7 @@ impl Queue {
         let is_expected = directory.take_expected(name);
         if !is_done && !is_expected {
             // Another process made the same change, and its event was mistaken for ours.
-            to_touch.extend(directory.record_out_of_band());
+            changes.push(directory.record_out_of_band());
         }
         // Our own event has arrived by now, unless events were lost.
         let is_atomic = is_done && !is_expected && pending.was_exclusive && directory.changes == pending.changes;

@@ -97,6 +97,23 @@ fn out_of_band_change_right_after_a_mutation_is_detected() {
     });
 }
 
+/// Only the first of these changes causes a touch. A client may list the directory between any two of them.
+#[test]
+fn every_out_of_band_change_in_a_row_is_detected() {
+    on_each(|export| {
+        for number in 0..200 {
+            let mut listed_at = make(export, &format!("own {number}")).after;
+            let path = export.path("foreign");
+            for step in 0..4 {
+                // On tmpfs a removal keeps the directory's `ctime` within a tick, even with multigrain timestamps.
+                if step % 2 == 0 { fs::write(&path, "") } else { fs::remove_file(&path) }.expect("writable");
+                let earlier = std::mem::replace(&mut listed_at, change(export));
+                assert_ne!(listed_at, earlier, "{number} {step}");
+            }
+        }
+    });
+}
+
 /// A client that caches names for as long as the protocol allows.
 struct CachingClient<'a> {
     export: &'a Export,
