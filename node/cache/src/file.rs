@@ -25,6 +25,7 @@ pub(crate) use self::marks::Needs;
 pub use self::request::{ReplyOrigin, RequestStamp};
 use self::{access::AccessEntries, marks::Marks};
 use super::{
+    churn::Churn,
     dentries::DentryCache,
     dir_page::{CachedDirPage, Listing},
     policy::{Consistency, OPEN_VALIDITY, Policy, REFRESH_SHARE, SMALL_FILE_MAX, version_of},
@@ -169,6 +170,7 @@ pub struct FileState {
 pub struct ColdState {
     /// The read-ahead streams.
     pub reads: ReadStreams,
+    pub(crate) churn: Churn,
     /// The credentials for read-ahead.
     pub reads_as: Option<Credentials>,
     /// The target of a symbolic link.

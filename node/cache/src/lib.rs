@@ -13,6 +13,7 @@
 
 mod acl;
 mod attributes;
+mod churn;
 mod cluster;
 mod compat;
 mod context;

@@ -60,6 +60,28 @@ async fn truncate_and_extend_leave_no_stale_data() {
     assert_eq!(bench.cat("f").await[5..], vec![0; 3 * MIB - 5]);
 }
 
+/// xfstests generic/014.
+#[tokio::test]
+async fn small_reads_of_a_constantly_changing_file_fetch_no_chunks_until_it_rests() {
+    let bench = Bench::new(Consistency::CloseToOpen).await;
+    bench.put("f", vec![9; 64 * MIB]);
+    let file = bench.open("f").await.unwrap();
+    let fetched = || bench.upstream.read_bytes.swap(0, std::sync::atomic::Ordering::Relaxed);
+    for round in 0..100_u8 {
+        let offset = u64::from(60 - round % 60) * MIB as u64;
+        bench.write(&file, offset, &[round]).await;
+        assert_eq!(bench.read(&file, offset, 4096).await[..2], [round, 9]);
+    }
+    let bytes = fetched();
+    assert!(bytes < 16 * MIB as u64, "{bytes} bytes for 100 small reads");
+
+    let before = bench.calls();
+    for _ in 0..100 {
+        bench.read(&file, 0, 4096).await;
+    }
+    assert!(bench.calls() - before < 20, "the chunk is cached again: {:?}", bench.upstream.take_calls());
+}
+
 #[tokio::test]
 async fn out_of_band_change_before_own_write_is_detected() {
     let bench = Bench::new(Consistency::CloseToOpen).await;

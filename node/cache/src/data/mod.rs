@@ -40,6 +40,8 @@ use crate::{
 
 /// How long a client's READ waits for a fetch. The fetch continues, and the client's retry joins it.
 const READ_WAIT: Duration = Duration::from_secs(8);
+/// A read of a file that changes constantly bypasses the cache only if that saves at least this many bytes.
+const CHURN_SAVING_MIN: u64 = 64 << 10;
 /// The maximum number of read-ahead chunks in flight for one export.
 const READAHEAD_MAX: u64 = 96;
 /// Read-ahead in flight takes at most `1 / READAHEAD_SHARE` of the RAM for data.
@@ -273,6 +275,9 @@ impl DataCache {
             }
             return Ok(part);
         }
+        if is_churning(file, &target, &range) {
+            return self.read_uncached(user, file, index, range).await;
+        }
         let wait = async || {
             let (fetch, joined) = self.fetch(for_client(user), file, target, ());
             tokio::time::timeout(READ_WAIT, fetch).await.map(|fetched| (fetched, joined))
@@ -493,6 +498,13 @@ impl DataCache {
         let chunk = self.cache.ram(&chunk_key(file, version_id, index)?)?;
         (chunk.len() as u64 == chunk_length(size, index)).then_some(chunk)
     }
+}
+
+/// Records a miss, and returns whether the rest of the chunk would probably be fetched in vain.
+fn is_churning(file: &CachedFile, target: &ChunkTarget, range: &Range<u64>) -> bool {
+    let mut state = file.state();
+    let is_small_part = target.length >= (range.end - range.start).saturating_add(CHURN_SAVING_MIN);
+    is_small_part && !state.version.is_stable() && state.cold_mut().churn.on_miss(target.key.version)
 }
 
 /// Returns `None` if the index does not fit in 32 bits.
