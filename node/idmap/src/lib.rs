@@ -22,6 +22,8 @@ use tokio::sync::Semaphore;
 const NAMES_MAX: usize = 16 << 10;
 const POSITIVE_TTL: Duration = Duration::from_secs(600);
 const NEGATIVE_TTL: Duration = Duration::from_secs(60);
+/// How long a request waits for the refresh of an expired result before it uses that result.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a name is reported after its last failed lookup.
 const UNMAPPED_TTL: Duration = Duration::from_secs(3600);
 const UNMAPPED_MAX: usize = 16;
@@ -96,9 +98,20 @@ impl IdMap {
             Principal::Id(id) => return Some(*id),
             Principal::Name(name) => (table, name.to_vec()),
         };
-        if let Some((id, _)) = self.ids.get(&key).filter(|(_, expires)| Instant::now() < *expires) {
-            return id;
+        let Some((cached, expires)) = self.ids.get(&key) else { return self.look_up(key).await };
+        if Instant::now() < expires {
+            return cached;
         }
+        // Other requests use the expired result meanwhile, so a name service that hangs delays only this one.
+        self.ids.insert(key.clone(), (cached, Instant::now() + NEGATIVE_TTL));
+        tokio::time::timeout(REFRESH_TIMEOUT, self.look_up(key)).await.unwrap_or_else(|_| {
+            tracing::warn!(name = ?principal, "the name service does not answer; using an expired owner mapping");
+            cached
+        })
+    }
+
+    async fn look_up(&self, key: (Table, Vec<u8>)) -> Option<u32> {
+        let table = key.0;
         let name = String::from_utf8_lossy(&key.1).into_owned();
         let (candidates, ids) = (local_names(&name, self.domain()), self.ids.clone());
         // The thread stores the result, so that a lookup which outlasts its caller serves the next one.
@@ -210,6 +223,19 @@ mod tests {
         assert_eq!((map.id(Table::Users, &name("root@one")).await, map.merged_domains().len()), (Some(0), 0));
         assert_eq!(map.id(Table::Users, &name("root@two")).await, Some(0));
         assert_eq!(map.merged_domains(), ["one", "two"]);
+    }
+
+    #[tokio::test]
+    async fn expired_mapping_is_used_only_while_the_name_service_hangs() {
+        let map = IdMap::default();
+        let expire = || map.ids.insert((Table::Users, b"root@lab".to_vec()), (Some(7), Instant::now()));
+        let hung = map.lookups.acquire_many(LOOKUPS_MAX as u32).await;
+        expire();
+        let root = name("root@lab");
+        assert_eq!(tokio::time::timeout(10 * REFRESH_TIMEOUT, map.id(Table::Users, &root)).await, Ok(Some(7)));
+        drop(hung);
+        expire();
+        assert_eq!(map.id(Table::Users, &root).await, Some(0));
     }
 
     #[tokio::test]
