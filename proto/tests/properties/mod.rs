@@ -14,6 +14,7 @@ use forebay_proto::{
     nfs3,
     nfs4::{
         Attributes, Bitmap, Component, CompoundHeader, Fattr, Op, OpNumber, OpReply, ReplyHeader, Stateid, Status,
+        acl::{AclEntries, FsLocations},
         attr::Principal,
         callback::{CallbackHeader, CallbackOp, CallbackReply},
         ops::{backchannel_ctl::CallbackSecurity, copy::SourceServer, read_plus::ReadPlusContent, secinfo::SecInfo},
@@ -39,6 +40,7 @@ pub const TARGETS: &[Target] = &[
     ("nfs3_replies", nfs3_replies),
     ("peer_frames", peer_frames),
     ("gss", gss),
+    ("acls", acls),
 ];
 
 /// A stream yields the same records and error however it is split, and every record is within bounds and round-trips.
@@ -102,6 +104,16 @@ pub fn gss(data: &[u8]) {
         0 => decodes_to_itself::<GssCredential>(data),
         1 => decodes_to_itself::<GssInitResult>(data),
         _ => decodes_to_itself::<RelayedIdentity>(data),
+    }
+}
+
+/// ACLs of both protocols and the locations of a referral round-trip. The first byte selects the type.
+pub fn acls(data: &[u8]) {
+    let Some((&[pick, ..], data)) = data.split_first_chunk::<4>() else { return };
+    match pick % 3 {
+        0 => decodes_to_itself::<AclEntries>(data),
+        1 => decodes_to_itself::<nfs3::acl::Acls>(data),
+        _ => decodes_to_itself::<FsLocations>(data),
     }
 }
 

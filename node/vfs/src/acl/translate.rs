@@ -5,6 +5,7 @@
 use forebay_proto::nfs4::acl::{AclEntry, flag, kind, mask};
 
 use super::{PosixAcl, PosixAcls, Who};
+use crate::UNKNOWN_ID;
 
 /// What POSIX allows everyone.
 const IMPLIED: u32 = mask::READ_ATTRIBUTES | mask::READ_ACL | mask::SYNCHRONIZE;
@@ -103,6 +104,8 @@ fn to_posix_acl(entries: &[&AclEntry], is_directory: bool) -> PosixAcl {
         match Who::of(entry) {
             who @ Who::User(id) => drop(acl.users.entry(id).or_insert_with(|| permissions(who))),
             who @ Who::Group(id) => drop(acl.groups.entry(id).or_insert_with(|| permissions(who))),
+            // The mode does not show this entry, and Linux uses the mode instead of an ACL that has no named entry.
+            Who::Other if entry.kind == kind::DENY => drop(acl.users.insert(UNKNOWN_ID, 0)),
             _ => {}
         }
     }
@@ -166,7 +169,12 @@ pub fn to_stored_posix(entries: &[AclEntry], is_directory: bool) -> Option<Posix
 fn has_posix_inheritance(entries: &[AclEntry]) -> bool {
     let is_plain = |entry: &AclEntry| {
         let for_owner = if Who::of(entry) == Who::Owner { 0 } else { mask::WRITE_ACL };
-        is_representable(entry) && entry.mask & (mask::DELETE | mask::WRITE_OWNER | for_owner) == 0
+        // A default ACL would show a part of the write permission as none, which new files would then lack.
+        let write = to_mask(2, true);
+        let has_part_of_write = ![0, write].contains(&(entry.mask & write));
+        is_representable(entry)
+            && !has_part_of_write
+            && entry.mask & (mask::DELETE | mask::WRITE_OWNER | for_owner) == 0
     };
     entries.iter().filter(|entry| is_inheritable(entry)).all(is_plain)
 }
@@ -192,8 +200,11 @@ pub fn to_stored_nfs4(acls: &PosixAcls, current: &[AclEntry], is_directory: bool
         return None;
     }
     let mut entries = to_nfs4(acls, is_directory);
-    if is_directory && acls.default.is_none() && !has_posix_inheritance(current) {
-        let hidden = current.iter().filter(|entry| is_inheritable(entry));
+    if is_directory && !has_posix_inheritance(current) {
+        let mut hidden = current.iter().filter(|entry| is_inheritable(entry));
+        if acls.default.is_some() {
+            return hidden.all(|entry| entry.kind != kind::DENY).then_some(entries);
+        }
         entries.extend(hidden.map(|it| AclEntry::new(it.kind, it.flags | flag::INHERIT_ONLY, it.mask, it.who.clone())));
     }
     Some(entries)
@@ -290,7 +301,12 @@ mod tests {
                     subjects[next(6) as usize].entry(next(2), 0, next(0x40))
                 })
                 .collect();
-            let acl = to_displayed_posix(&entries, false).access;
+            let mut acl = to_displayed_posix(&entries, false).access;
+            if !acl.has_named_entries() {
+                // Linux uses the mode then, which the source derives from the special identifiers (RFC 8881 §6.3.2).
+                let special: Vec<_> = entries.iter().filter(|entry| Who::of(entry) != Who::Other).collect();
+                acl = to_posix_acl(&special, false);
+            }
             for user in users() {
                 assert_eq!(posix_grants(&acl, user) & !nfs4_grants(&entries, user), 0, "seed {seed}: {user:?}");
             }
@@ -322,5 +338,16 @@ mod tests {
         assert_eq!(displayed.default, None);
         assert_eq!(to_stored_nfs4(&displayed, &current, true).and_then(|mut all| all.pop()), Some(hidden));
         assert_eq!(to_stored_nfs4(&displayed, &[Who::User(5).entry(kind::DENY, 0, mask::DELETE)], true), None);
+        let with_default = PosixAcls::new(displayed.access, Some(PosixAcl::of_mode(0o444)));
+        assert_eq!(to_stored_nfs4(&with_default, &current, true), None, "the hidden DENY would be dropped");
+    }
+
+    #[test]
+    fn displayed_default_acl_takes_no_inherited_permission_from_new_files() {
+        const WRITE: u32 = mask::WRITE_DATA | mask::APPEND_DATA;
+        for (write, displayed) in [(0, Some(4)), (WRITE | mask::DELETE_CHILD, Some(6)), (WRITE, None)] {
+            let entries = [Who::Group(5).entry(kind::ALLOW, INHERIT, mask::READ_DATA | write)];
+            assert_eq!(to_displayed_posix(&entries, true).default.map(|acl| acl.groups[&5]), displayed, "{write:#x}");
+        }
     }
 }
