@@ -7,6 +7,8 @@ mod common;
 
 #[path = "nfs4_source/methods.rs"]
 mod methods;
+#[path = "nfs4_source/opens.rs"]
+mod opens;
 #[path = "nfs4_source/paths.rs"]
 mod paths;
 #[path = "nfs4_source/proxy.rs"]

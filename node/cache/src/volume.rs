@@ -484,6 +484,10 @@ impl Volume for CachedVolume {
         self.0.remote().acl_model()
     }
 
+    async fn determine_acl_model(&self) -> Result<Option<AclModel>> {
+        self.0.remote().determine_acl_model().await
+    }
+
     async fn acl(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<Acl> {
         self.0.acl(user, &downcast_arc(object)?).await
     }

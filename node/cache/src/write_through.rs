@@ -359,6 +359,7 @@ impl CachedSource {
         }
         let target = self.cached_object(dir, name);
         let exists = target.is_some() && self.has_current_dentries(dir);
+        self.before_unlink(target.as_deref());
         let mutation = Mutation::begin(self, dir);
         let file_mutation = target.as_deref().map(|file| Mutation::begin(self, file));
         let (ctx, id) = (for_client(user), dir.id());
@@ -373,6 +374,12 @@ impl CachedSource {
             file_mutation.end(None, None);
         }
         Ok((dir_change, None))
+    }
+
+    fn before_unlink(&self, file: Option<&CachedFile>) {
+        if let Some(file) = file.filter(|file| file.kind() == FileKind::Regular) {
+            self.context.remote.before_unlink(&file.id());
+        }
     }
 
     /// Silly-renames a file.
@@ -471,6 +478,7 @@ impl CachedSource {
                 Err(error) => return Err(error),
             }
         }
+        self.before_unlink(replaced.as_deref());
         let moved = self.cached_object(from, old);
         let existing = moved.as_ref().filter(|_| self.has_current_dentries(from)).map(|file| file.id());
         let same_directory = Arc::ptr_eq(from, to);

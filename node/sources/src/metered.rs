@@ -398,6 +398,13 @@ impl RemoteSource for MeteredSource {
         self.inner().ok()?.acl_model()
     }
 
+    async fn determine_acl_model(&self) -> Result<Option<AclModel>> {
+        if self.acl_model().is_none() {
+            self.ensure_located().await?;
+        }
+        Ok(self.acl_model())
+    }
+
     async fn acl(&self, by: &RequestContext, object: &ObjectId) -> Result<Acl> {
         self.admit(by, NO_DATA).await?;
         self.inner()?.acl(by, object).await
@@ -464,6 +471,12 @@ impl RemoteSource for MeteredSource {
     async fn keep_open(&self, by: &RequestContext, file: &ObjectId) -> Result<Option<Box<dyn OpenPin>>> {
         self.admit(by, NO_DATA).await?;
         self.inner()?.keep_open(by, file).await
+    }
+
+    fn before_unlink(&self, file: &ObjectId) {
+        if let Ok(inner) = self.inner() {
+            inner.before_unlink(file);
+        }
     }
 
     async fn open_to_write(&self, by: &RequestContext, file: &ObjectId) -> Result<()> {

@@ -53,13 +53,13 @@ pub(super) fn to_nfs4_paths(listed: &BTreeSet<String>, root_names: &BTreeSet<Str
     Some(paths)
 }
 
-/// A directory's entries. With `until_file` the listing ends after a page that has a regular file.
-async fn list(source: &dyn RemoteSource, dir: &ObjectId, until_file: bool) -> Result<Vec<PageEntry>, SourceError> {
+/// A directory's entries, up to the first page that has a regular file.
+async fn list(source: &dyn RemoteSource, dir: &ObjectId) -> Result<Vec<PageEntry>, SourceError> {
     let (mut entries, mut verifier) = (Vec::<PageEntry>::new(), 0);
     loop {
         let cookie = entries.last().map_or(0, |entry| entry.cookie);
         let page = source.read_directory(&RequestContext::as_root(), dir, cookie, verifier, PAGE_BYTES).await?;
-        let is_last = page.eof || page.entries.is_empty() || until_file && page.entries.iter().any(is_file);
+        let is_last = page.eof || page.entries.is_empty() || page.entries.iter().any(is_file);
         verifier = page.verifier;
         entries.extend(page.entries);
         if is_last || entries.len() > ENTRIES_MAX {
@@ -74,8 +74,9 @@ fn is_file(entry: &PageEntry) -> bool {
 
 /// The names in a source's root.
 pub(super) async fn root_names(source: &dyn RemoteSource) -> Result<BTreeSet<String>, SourceError> {
-    let entries = list(source, &source.root(&RequestContext::as_root()).await?.id, false).await?;
-    Ok(entries.into_iter().filter_map(|entry| String::from_utf8(entry.name.to_vec()).ok()).collect())
+    let by = RequestContext::as_root();
+    let names = source.list_names(&by, &source.root(&by).await?.id, ENTRIES_MAX).await?;
+    Ok(names.into_iter().filter_map(|name| String::from_utf8(name.to_vec()).ok()).collect())
 }
 
 /// The exports at and below a source's root, relative to it: the roots of other file systems, and the root itself if
@@ -86,9 +87,8 @@ pub(super) async fn walk(source: &dyn RemoteSource) -> Result<BTreeSet<String>, 
     // A pseudo file system has only directories that lead to exports.
     let mut has_content = false;
     for _ in 0..DEPTH_MAX {
-        let listings = std::mem::take(&mut level)
-            .into_iter()
-            .map(|(path, dir)| async move { (path, list(source, &dir, true).await) });
+        let listings =
+            std::mem::take(&mut level).into_iter().map(|(path, dir)| async move { (path, list(source, &dir).await) });
         let listings: Vec<_> = stream::iter(listings).buffer_unordered(CONCURRENT_LISTINGS).collect().await;
         for (path, entries) in listings {
             let entries = match entries {

@@ -55,6 +55,22 @@ async fn lookup_returns_attributes_access_and_data_in_one_round_trip() {
     assert!(space.space_total > 0 && space.name_max == 255);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn names_are_listed_across_pages_and_up_to_the_limit() {
+    let bench = Bench::new().await;
+    let expected: Vec<Bytes> = (0..6000).map(|number| format!("{number:0250}").into()).collect();
+    for name in &expected {
+        std::fs::write(bench.lab.path(std::str::from_utf8(name).unwrap()), "").unwrap();
+    }
+    let (root, by) = (bench.root().await, user(0));
+    let before = bench.source.counters().snapshot().round_trips;
+    let mut names = bench.source.list_names(&by, &root, usize::MAX).await.unwrap();
+    assert!(bench.source.counters().snapshot().round_trips > before + 1, "the names fit into one page");
+    names.sort();
+    assert!(names == expected, "{} names", names.len());
+    assert_eq!(bench.source.list_names(&by, &root, 7).await.unwrap().len(), 7);
+}
+
 /// Another machine may remove a file that one of our clients has open.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pinned_open_file_stays_readable_after_removal() {

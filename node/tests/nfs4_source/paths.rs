@@ -8,13 +8,16 @@ use std::{
 
 use forebay_node::source::{
     SourceError,
+    budget::{Budget, BudgetMode},
     cached::CachedOptions,
     counters::SourceCounters,
+    metered::MeteredSource,
     nfs4::{Nfs4Connection, Nfs4Options, Nfs4Source},
     remote::{Health, RemoteSource},
 };
 
 use crate::{
+    Bench,
     common::{Lab, Running, no_squash},
     user, wait_until_up,
 };
@@ -59,4 +62,14 @@ async fn hung_export_does_not_mark_its_server_down() {
     assert_eq!(hung.root(&user(0)).await.err(), Some(SourceError::Unavailable));
     assert_eq!(well.health(), Health::Up);
     well.root(&user(0)).await.unwrap();
+}
+
+/// After a failover, an ACL can be the first thing that a node itself requests from a source.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn acl_support_is_determined_before_any_other_request() {
+    let bench = Bench::new().await;
+    let metered = MeteredSource::new(bench.source.clone(), Budget::new(BudgetMode::None, None, 0.0), "test");
+    metered.follow_referrals(|_| None);
+    assert_eq!(metered.acl_model(), None);
+    assert_eq!(metered.determine_acl_model().await, Ok(Some(forebay_vfs::acl::AclModel::Nfs4)));
 }

@@ -362,6 +362,10 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
         Ok(None)
     }
 
+    /// Announces that a file is about to lose a name. The source closes each of its opens as soon as no [`OpenPin`]
+    /// needs it, because an open keeps the space of a removed file allocated. Does not wait for the source.
+    fn before_unlink(&self, _file: &ObjectId) {}
+
     /// Finds the error for a refused open for writing. ACCESS does not distinguish a read-only file system.
     async fn open_to_write(&self, _ctx: &RequestContext, _file: &ObjectId) -> Result<(), SourceError> {
         Err(SourceError::Errno(libc::EACCES))
@@ -464,6 +468,17 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
         bytes: u32,
     ) -> Result<Page, SourceError>;
 
+    /// The first `limit` names in a directory. Unlike [`RemoteSource::read_directory`], this does not make the server
+    /// enter the file systems that are mounted there.
+    async fn list_names(
+        &self,
+        _ctx: &RequestContext,
+        _dir: &ObjectId,
+        _limit: usize,
+    ) -> Result<Vec<Bytes>, SourceError> {
+        Err(SourceError::UNSUPPORTED)
+    }
+
     /// Space of the file system an object is on.
     async fn space(&self, ctx: &RequestContext, object: &ObjectId) -> Result<SpaceAttributes, SourceError>;
 
@@ -498,6 +513,11 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
     /// The kind of ACL that the source stores. `None` if it is not known to have ACLs.
     fn acl_model(&self) -> Option<AclModel> {
         None
+    }
+
+    /// As [`RemoteSource::acl_model`], but asks a source that has had no request yet.
+    async fn determine_acl_model(&self) -> Result<Option<AclModel>, SourceError> {
+        Ok(self.acl_model())
     }
 
     /// An object's ACL, in the source's model.

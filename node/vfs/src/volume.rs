@@ -468,6 +468,11 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
         None
     }
 
+    /// As [`Volume::acl_model`], but asks a source that has had no request yet.
+    async fn determine_acl_model(&self) -> Result<Option<AclModel>> {
+        Ok(self.acl_model())
+    }
+
     /// An object's ACL, in the volume's model.
     async fn acl(&self, _user: &Credentials, _object: &Arc<dyn Object>) -> Result<Acl> {
         Err(SourceError::UNSUPPORTED)

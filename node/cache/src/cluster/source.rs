@@ -513,6 +513,10 @@ impl RemoteSource for ClusterSource {
         self.direct.keep_open(ctx, file).await
     }
 
+    fn before_unlink(&self, file: &ObjectId) {
+        self.direct.before_unlink(file);
+    }
+
     async fn open_to_write(&self, ctx: &RequestContext, file: &ObjectId) -> Result<()> {
         self.direct.open_to_write(ctx, file).await
     }
@@ -723,6 +727,10 @@ impl RemoteSource for ClusterSource {
 
     fn acl_model(&self) -> Option<AclModel> {
         self.direct.acl_model()
+    }
+
+    async fn determine_acl_model(&self) -> Result<Option<AclModel>> {
+        self.direct.determine_acl_model().await
     }
 
     async fn acl(&self, ctx: &RequestContext, object: &ObjectId) -> Result<Acl> {

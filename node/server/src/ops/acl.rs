@@ -12,7 +12,7 @@ use super::{Context, break_delegation, sync_mutated};
 use crate::files::ExportObject;
 
 async fn stored(cx: &Context<'_>, node: &ExportObject) -> Result<Acl, Status> {
-    node.volume().acl_model().ok_or(Status::NotSupp)?;
+    node.volume().determine_acl_model().await?.ok_or(Status::NotSupp)?;
     Ok(node.volume().acl(&cx.credentials(node), &node.file).await?)
 }
 
@@ -51,7 +51,7 @@ pub(super) async fn from_nfs4(
     node: &ExportObject,
     mut entries: Vec<AclEntry>,
 ) -> Result<Acl, Status> {
-    let model = node.volume().acl_model().ok_or(Status::AttrNotSupp)?;
+    let model = node.volume().determine_acl_model().await?.ok_or(Status::AttrNotSupp)?;
     cx.server.id_map().map_entries(&mut entries).await;
     if model == AclModel::Nfs4 {
         return Ok(Acl::Nfs4(entries));

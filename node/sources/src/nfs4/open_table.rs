@@ -2,12 +2,15 @@
 //!
 //! An open is either held, because a client has the file open, or cached for I/O. At most [`OPENS_MAX`] are cached.
 
-use std::collections::{HashMap, HashSet, hash_map::Entry};
+use std::collections::{HashMap, hash_map::Entry};
 
 use forebay_proto::nfs4::Stateid;
 use forebay_vfs::{Credentials, ObjectId, SourceHandle};
 use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
 
+/// Maximum number of opens that clients hold. With the cached ones it stays below 32,768, the lowest limit of Amazon EFS.
+const HELD_MAX: usize = 30_000;
 /// Maximum number of cached opens that no client holds.
 const OPENS_MAX: usize = 1024;
 
@@ -35,11 +38,21 @@ pub(super) struct HeldOpen {
     pub(super) stateid: Option<Stateid>,
 }
 
+/// A file that has held opens.
+#[derive(Debug, Default)]
+struct HeldFile {
+    /// The holders of all its opens.
+    holders: u32,
+    /// Cancelled when the file loses a name.
+    unlinked: CancellationToken,
+}
+
 /// Stateids are stored with their seqid, so that a CLOSE cannot close a later open of the same file.
 #[derive(Debug, Default)]
 pub(super) struct Table {
     pub(super) cached: HashMap<Key, CachedOpen>,
     pub(super) held: HashMap<Key, HeldOpen>,
+    held_files: HashMap<ObjectId, HeldFile>,
     /// Opens that still have to be closed. They accumulate while the source is unreachable.
     pub(super) to_close: Vec<(SourceHandle, Stateid)>,
     pub(super) closing: usize,
@@ -63,6 +76,14 @@ impl Table {
             Some(held_open) => held_open.stateid = None,
             None => drop(self.cached.remove(key)),
         }
+    }
+
+    /// Removes the cached opens that `select` picks, and returns them to be closed. A file keeps all its opens while a
+    /// client has it open or a request uses it: after a `chmod` or an unlink, the source may refuse a new one.
+    fn take_unused(&mut self, select: impl Fn(&Key, &CachedOpen) -> bool) -> Vec<(Key, Stateid)> {
+        let is_in_use = |file| self.held_files.contains_key(&file) || self.busy.contains_key(&file);
+        let unused = self.cached.extract_if(|key, open| select(key, open) && !is_in_use(key.file));
+        unused.map(|(key, open)| (key, open.stateid)).collect()
     }
 }
 
@@ -89,15 +110,49 @@ impl Opens {
         })
     }
 
-    /// Releases one hold. After the last, returns the stateid to close.
-    pub(super) fn release(&self, key: &Key) -> Option<Stateid> {
+    /// Adds a holder to an open. Returns a token that is cancelled when the file loses a name, or `None` if too many
+    /// opens are held.
+    pub(super) fn add_holder(&self, key: &Key) -> Option<CancellationToken> {
         let mut table = self.table.lock();
-        let held_open = table.held.get_mut(key)?;
-        held_open.holders -= 1;
-        if held_open.holders > 0 {
+        if table.held.len() >= HELD_MAX {
             return None;
         }
-        table.held.remove(key)?.stateid
+        let before = table.cached.remove(key).map(|cached| cached.stateid);
+        let held_open = table.held.entry(key.clone()).or_default();
+        held_open.holders += 1;
+        held_open.stateid = held_open.stateid.or(before);
+        let file = table.held_files.entry(key.file).or_default();
+        file.holders += 1;
+        Some(file.unlinked.clone())
+    }
+
+    /// Removes a holder, and returns the opens to close: this one after its last holder, and the cached ones after the
+    /// last holder of an unlinked file.
+    pub(super) fn release(&self, key: &Key) -> Vec<(Key, Stateid)> {
+        let table = &mut *self.table.lock();
+        let mut unused = Vec::new();
+        if let Entry::Occupied(mut file) = table.held_files.entry(key.file) {
+            file.get_mut().holders -= 1;
+            if file.get().holders == 0 && file.remove().unlinked.is_cancelled() {
+                unused = table.take_unused(|other, _| other.file == key.file);
+            }
+        }
+        if let Entry::Occupied(mut open) = table.held.entry(key.clone()) {
+            open.get_mut().holders -= 1;
+            if open.get().holders == 0 {
+                unused.extend(open.remove().stateid.map(|stateid| (key.clone(), stateid)));
+            }
+        }
+        unused
+    }
+
+    /// Records that a file loses a name, and returns the opens to close now.
+    pub(super) fn mark_unlinked(&self, file: &ObjectId) -> Vec<(Key, Stateid)> {
+        let mut table = self.table.lock();
+        if let Some(held) = table.held_files.get(file) {
+            held.unlinked.cancel();
+        }
+        table.take_unused(|key, _| key.file == *file)
     }
 
     /// Records an open. If the cache is full, evicts the least recently used open and returns it to be closed.
@@ -125,17 +180,11 @@ impl Opens {
         Busy { opens: self, file }
     }
 
-    /// Removes the unheld opens that have not been used since the previous call, and returns them to be closed. A file
-    /// that a client has open keeps all its opens: after a `chmod`, the source may refuse a new one.
+    /// Removes the unheld opens that have not been used since the previous call, and returns them to be closed.
     pub(super) fn take_idle(&self) -> Vec<(Key, Stateid)> {
-        let Table { cached, held, busy, clock, swept, .. } = &mut *self.table.lock();
-        let previous = std::mem::replace(swept, *clock);
-        if cached.values().all(|open| open.used > previous) {
-            return Vec::new();
-        }
-        let in_use: HashSet<_> = held.keys().map(|key| &key.file).chain(busy.keys()).collect();
-        let idle = cached.extract_if(|key, open| open.used <= previous && !in_use.contains(&key.file));
-        idle.map(|(key, open)| (key, open.stateid)).collect()
+        let table = &mut *self.table.lock();
+        let previous = std::mem::replace(&mut table.swept, table.clock);
+        table.take_unused(|_, open| open.used <= previous)
     }
 
     pub(super) fn all(&self) -> Vec<(Key, Stateid)> {
@@ -215,7 +264,7 @@ mod tests {
         let opens = Opens::default();
         let for_writing = |number| Key { access: open::ACCESS_WRITE, ..key(number) };
         (0..3).for_each(|number| drop(opens.insert(for_writing(number), Stateid { seqid: 0, other: [1; 12] })));
-        opens.table.lock().held.insert(key(0), HeldOpen { holders: 1, stateid: None });
+        opens.add_holder(&key(0)).unwrap();
         let request = opens.busy(key(1).file);
         let idle = || opens.take_idle().into_iter().map(|(key, _)| key).collect::<Vec<_>>();
         assert_eq!((idle(), idle()), (vec![], vec![for_writing(2)]));
@@ -227,14 +276,29 @@ mod tests {
     fn pinned_open_is_not_evicted_and_closes_with_its_last_holder() {
         let opens = Opens::default();
         let stateid = Stateid { seqid: 0, other: [9; 12] };
-        opens.table.lock().held.insert(key(0), HeldOpen { holders: 2, stateid: None });
+        (0..2).for_each(|_| drop(opens.add_holder(&key(0))));
         assert_eq!(opens.insert(key(0), stateid), None);
         for number in 1..3 * OPENS_MAX as u16 {
             let evicted = opens.insert(key(number), Stateid { seqid: 0, other: [1; 12] });
             assert!(evicted.is_none_or(|(evicted, _)| evicted != key(0)), "{number}");
         }
         assert_eq!((opens.stateid(&key(0)), opens.len()), (stateid, OPENS_MAX + 1));
-        assert_eq!(opens.release(&key(0)), None);
-        assert_eq!(opens.release(&key(0)), Some(stateid));
+        assert_eq!(opens.release(&key(0)), []);
+        assert_eq!(opens.release(&key(0)), [(key(0), stateid)]);
+    }
+
+    #[test]
+    fn opens_of_an_unlinked_file_are_closed_once_no_client_has_it_open() {
+        let (opens, stateid) = (Opens::default(), Stateid { seqid: 0, other: [1; 12] });
+        let for_writing = |number| Key { access: open::ACCESS_WRITE, ..key(number) };
+        (0..3).for_each(|number| drop(opens.insert(for_writing(number), stateid)));
+        assert_eq!(opens.mark_unlinked(&key(0).file), [(for_writing(0), stateid)]);
+
+        let [unlinked, linked] = [1, 2].map(|number| opens.add_holder(&key(number)).unwrap());
+        (1..3).for_each(|number| drop(opens.insert(key(number), stateid)));
+        assert_eq!(opens.mark_unlinked(&key(1).file), []);
+        assert!(unlinked.is_cancelled() && !linked.is_cancelled());
+        assert_eq!(opens.release(&key(1)), [(for_writing(1), stateid), (key(1), stateid)]);
+        assert_eq!(opens.release(&key(2)), [(key(2), stateid)]);
     }
 }

@@ -2,8 +2,7 @@
 //!
 //! A file is opened if the source refuses I/O with the anonymous stateid (RFC 8881 §8.2.3, §18.16), or to keep it
 //! usable after an unlink while a client has it open. Each open belongs to one file, user and access mode, so closing
-//! one never affects another. At most [`HELD_MAX`] opens are held, and the last holder closes each. No open has a deny
-//! mode.
+//! one never affects another. The last holder of an open closes it. No open has a deny mode.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,6 +25,7 @@ use forebay_vfs::{
     remote::{OpenPin, Purpose, RequestContext},
 };
 use futures_util::StreamExt;
+use tokio_util::sync::CancellationToken;
 
 use super::{
     callback,
@@ -37,8 +37,6 @@ use super::{
 };
 use crate::counters::Kind;
 
-/// Maximum number of opens that clients hold. With the cached ones it stays below 32,768, the lowest limit of Amazon EFS.
-const HELD_MAX: usize = 30_000;
 /// How long a file stays open after its release, because programs often reopen the same file.
 const LINGER: Duration = Duration::from_secs(3);
 /// An open that no client holds is closed after one to two of these periods without use.
@@ -48,11 +46,12 @@ const RECLAIMS_MAX: usize = 32;
 /// Maximum concurrent CLOSEs.
 const CLOSERS_MAX: usize = 8;
 
-/// Keeps a file open at the source until `LINGER` after it is dropped.
+/// Keeps a file open at the source. After it is dropped, the file stays open for `LINGER` or until it loses a name.
 #[derive(Debug)]
 pub(super) struct OpenGuard {
     engine: Arc<Engine>,
     key: Key,
+    unlinked: CancellationToken,
 }
 
 impl OpenPin for OpenGuard {
@@ -65,13 +64,14 @@ impl Drop for OpenGuard {
     fn drop(&mut self) {
         // Without a runtime, no further call can be sent.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        let (engine, key) = (self.engine.clone(), self.key.clone());
+        let (engine, key, unlinked) = (self.engine.clone(), self.key.clone(), self.unlinked.clone());
         runtime.spawn(async move {
             tokio::select! {
                 () = tokio::time::sleep(LINGER) => {}
+                () = unlinked.cancelled() => {}
                 () = engine.closed.cancelled() => return,
             }
-            if let Some(stateid) = engine.opens.release(&key) {
+            for (key, stateid) in engine.opens.release(&key) {
                 close(&engine, &key.file.handle, stateid);
             }
         });
@@ -133,17 +133,8 @@ impl Opens {
 
     /// Opens a file and holds it open. `None` if too many opens are held.
     pub async fn hold(&self, engine: &Arc<Engine>, key: Key) -> Result<Option<OpenGuard>, Failure> {
-        {
-            let mut table = self.table.lock();
-            if table.held.len() >= HELD_MAX {
-                return Ok(None);
-            }
-            let before = table.cached.remove(&key).map(|cached| cached.stateid);
-            let held_open = table.held.entry(key.clone()).or_default();
-            held_open.holders += 1;
-            held_open.stateid = held_open.stateid.or(before);
-        }
-        let held = OpenGuard { engine: engine.clone(), key };
+        let Some(unlinked) = self.add_holder(&key) else { return Ok(None) };
+        let held = OpenGuard { engine: engine.clone(), key, unlinked };
         // Run in a task, so that the open is recorded and later closed even if the caller is cancelled.
         let opening = tokio::spawn(async move {
             held.engine.opens.open(&held.engine, &held.key, Stateid::ANONYMOUS).await?;

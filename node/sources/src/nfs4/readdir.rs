@@ -1,8 +1,8 @@
-//! Reads one directory page with READDIR, including each entry's handle and attributes.
+//! Reads directories with READDIR: one page with each entry's handle and attributes, or only the names.
 
 use bytes::Bytes;
 use forebay_proto::nfs4::{
-    Attributes, Op, Status,
+    Attr, Attributes, Bitmap, Op, Status,
     ops::readdir::{Entry, ReadDirArgs},
 };
 use forebay_vfs::{
@@ -30,7 +30,7 @@ impl Nfs4Source {
         verifier: u64,
         bytes: u32,
     ) -> Result<Page, SourceError> {
-        let max = u32::try_from(self.engine.current().await?.reply_room().saturating_sub(1024)).unwrap_or(u32::MAX);
+        let max = self.page_bytes_max().await?;
         let mut wanted = bytes.clamp(PAGE_BYTES_MIN.min(max), max.max(1));
         loop {
             let args = ReadDirArgs {
@@ -69,6 +69,35 @@ impl Nfs4Source {
                 fresh: true,
             });
         }
+    }
+
+    pub(super) async fn names_in(
+        &self,
+        by: &RequestContext,
+        dir: &ObjectId,
+        limit: usize,
+    ) -> Result<Vec<Bytes>, SourceError> {
+        let max_count = self.page_bytes_max().await?;
+        // For most other attributes Linux crosses each mount point, which takes a call to `mountd`.
+        let attributes = Bitmap::of(&[Attr::RdattrError]);
+        let (mut names, mut cookie, mut verifier) = (Vec::new(), 0, [0; 8]);
+        while names.len() < limit {
+            let args = ReadDirArgs { cookie, verifier, directory_count: max_count, max_count, attributes };
+            let ops = vec![wire::putfh(&dir.handle), Op::ReadDir(args)];
+            let request = Request::read_only(&self.engine, Kind::ReadDir, by, ops);
+            let mut results = self.engine.call(Request { payload: max_count as usize, ..request }).await?;
+            take!(results, PutFh).map_err(source_error)?;
+            let page = take!(results, ReadDir).map_err(source_error)?;
+            names.extend(page.entries.iter().map(|entry| Bytes::copy_from_slice(&entry.name)));
+            let Some(last) = page.entries.last().filter(|_| !page.eof) else { break };
+            (cookie, verifier) = (last.cookie, page.verifier);
+        }
+        names.truncate(limit);
+        Ok(names)
+    }
+
+    async fn page_bytes_max(&self) -> Result<u32, SourceError> {
+        Ok(u32::try_from(self.engine.current().await?.reply_room().saturating_sub(1024)).unwrap_or(u32::MAX))
     }
 
     async fn entry(&self, entry: Entry) -> PageEntry {

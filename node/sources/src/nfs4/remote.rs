@@ -8,7 +8,7 @@ use forebay_vfs::{
     remote::{Health, OpenPin},
 };
 
-use super::Nfs4Source;
+use super::{Nfs4Source, opens};
 use crate::adapter::remote_source;
 
 remote_source!(Nfs4Source {
@@ -52,6 +52,16 @@ remote_source!(Nfs4Source {
         let key = Self::key(by, file, open::ACCESS_READ);
         let held = self.engine.with_deadline(async { Ok(self.engine.opens.hold(&self.engine, key).await?) }).await?;
         Ok(held.map(|held| Box::new(held) as Box<dyn OpenPin>))
+    }
+
+    fn before_unlink(&self, file: &ObjectId) {
+        for (key, stateid) in self.engine.opens.mark_unlinked(file) {
+            opens::close(&self.engine, &key.file.handle, stateid);
+        }
+    }
+
+    async fn list_names(&self, by: &RequestContext, dir: &ObjectId, limit: usize) -> Result<Vec<Bytes>, SourceError> {
+        self.engine.with_deadline(self.names_in(by, dir, limit)).await
     }
 
     async fn open_to_write(&self, by: &RequestContext, file: &ObjectId) -> Result<(), SourceError> {
