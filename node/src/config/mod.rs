@@ -447,6 +447,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn exports_beyond_the_limit_are_refused() {
+        let exports = (0..=EXPORT_ROWS_MAX).map(|number| format!("/v{number}=nfs://filer/v{number}")).collect();
+        let error = Config::resolve(FileConfig::default(), Overrides { exports, ..Overrides::default() }).unwrap_err();
+        assert_eq!(error.0, "8193 exports are configured; the limit is 8192");
+    }
+
+    #[test]
     fn config_file_is_parsed_and_unknown_keys_are_reported_with_their_line() {
         let text = "listen = \"127.0.0.1:2050\"\nlease_seconds = 30\n\n[[export]]\nname = \"/d\"\nsource = \"file:///d\"\n\
                     options = [\"ro\"]\n";

@@ -41,10 +41,51 @@ async fn node_discovers_the_exports_of_a_source_that_requires_its_certificate() 
     farm.wait("both are served", || farm.status(1).is_some_and(|status| status.exports.len() == 2));
     let session = Session::open(&SessionOptions::new(farm.nfs(1), "a", 0, 0)).await.unwrap();
     assert_eq!(run_retrying(&session, || ops::at("/t/b/file")).await.last().unwrap().status(), Status::Ok);
-    farm.wait("the node without a certificate finds nothing", || {
-        let doctor = Command::new(env!("CARGO_BIN_EXE_forebay"))
-            .args(["doctor", &format!("--admin={}", farm.admin(2))])
-            .output();
-        String::from_utf8_lossy(&doctor.unwrap().stdout).contains("cannot discover the exports")
-    });
+    farm.wait("the node without a certificate finds nothing", || has_failed_scan(&farm, 2));
+}
+
+#[test]
+fn failed_scan_removes_no_export() {
+    let mut farm = Farm::new(0);
+    let export = |name: &str| format!("--export=/vol/{name}=file://{}", farm.home.path().join("tree").display());
+    let filer = [export("a"), export("b")];
+    farm.start_standalone(0, &filer);
+    farm.start_standalone(1, &[format!("--export=/t=nfs://{}/vol,discover=on,rescan=1s,timeout=2s", farm.nfs(0))]);
+    let discovered = |farm: &Farm| farm.export(1, &["list"]).1.matches("(discovered)").count();
+    farm.wait("two exports", || discovered(&farm) == 2);
+
+    farm.kill(0);
+    farm.wait("a scan fails", || has_failed_scan(&farm, 1));
+    // An export is removed when it is missing from two scans.
+    std::thread::sleep(std::time::Duration::from_secs(6));
+    assert_eq!(discovered(&farm), 2);
+
+    farm.start_standalone(0, &filer[..1]);
+    farm.wait("the withdrawn export is removed", || discovered(&farm) == 1);
+}
+
+fn has_failed_scan(farm: &Farm, node: usize) -> bool {
+    let admin = format!("--admin={}", farm.admin(node));
+    let doctor = Command::new(env!("CARGO_BIN_EXE_forebay")).args(["doctor", &admin]).output();
+    String::from_utf8_lossy(&doctor.unwrap().stdout).contains("cannot discover the exports")
+}
+
+#[test]
+fn probe_reports_in_text_and_changes_nothing_without_a_scratch_directory() {
+    let mut farm = Farm::new(0);
+    let tree = farm.home.path().join("tree");
+    std::fs::write(tree.join("confidential"), vec![b'x'; 8 << 20]).unwrap();
+    farm.start_standalone(0, &[format!("--export=/vol=file://{},no_root_squash", tree.display())]);
+    farm.wait("the export is served", || farm.status(0).is_some_and(|status| status.exports.len() == 1));
+    let modified = || std::fs::metadata(&tree).unwrap().modified().unwrap();
+    let before = modified();
+    for (scheme, acls) in [("nfs", "nfs4"), ("nfs3", "posix")] {
+        let url = format!("{scheme}://{}/vol", farm.nfs(0));
+        let output = Command::new(env!("CARGO_BIN_EXE_forebay")).args(["probe", &url]).output().unwrap();
+        let report = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success(), "{report}{}", String::from_utf8_lossy(&output.stderr));
+        let row = |name: &str| report.lines().find(|line| line.starts_with(name)).unwrap_or_default();
+        assert!(row("ACLs").ends_with(acls) && row("Read throughput").ends_with("/s"), "{report}");
+        assert!(!report.contains("confidential") && modified() == before, "{report}");
+    }
 }

@@ -316,6 +316,45 @@ async fn nfs3_and_mount_are_refused_when_disabled() {
     }
 }
 
+/// `showmount -e` of older systems speaks only version 1.
+#[tokio::test]
+async fn mount_version_1_has_the_same_export_list() {
+    let running = Lab::default().start().await;
+    let connection = running.connection(0).await;
+    let mut lists = Vec::new();
+    for version in [1, 3] {
+        let (program, credential) = (nfs3::mount::PROGRAM, credential(0));
+        let mut writer = forebay_proto::xdr::Writer::new();
+        forebay_proto::rpc::CallHeader { xid: version, program, version, procedure: 5, credential }.encode(&mut writer);
+        let record = connection.raw(writer.finish()).await.unwrap();
+        lists.push(forebay_proto::rpc::Reply::decode(forebay_proto::xdr::Reader::new(record)).unwrap().results.rest());
+    }
+    assert!(lists[0] == lists[1] && lists[0].windows(5).any(|part| part == b"/data"), "{lists:?}");
+}
+
+#[tokio::test]
+async fn default_acl_of_a_local_directory_is_stored_and_inherited() {
+    use forebay_vfs::acl::{PosixAcl, PosixAcls};
+    use nfs3::acl::{ACCESS, ALL, DEFAULT, GetAcl, SetAcl};
+    let lab = Lab::default().uncached();
+    std::fs::create_dir(lab.path("dir")).unwrap();
+    let running = lab.start().await;
+    let root = client(&running, 0).await;
+    let dir = root.find(&root.mount("/data").await, "dir").await;
+    let mut default = PosixAcl::of_mode(0o750);
+    (default.users, default.mask) = ([(5, 4)].into(), Some(5));
+    let acls = PosixAcls::new(PosixAcl::of_mode(0o755), Some(default));
+    root.call::<SetAcl>((dir.clone(), acls.to_nfsacl(ACCESS | DEFAULT, (0, 0)).unwrap())).await.unwrap();
+    let (_, stored) = root.call::<GetAcl>((dir.clone(), ALL)).await.unwrap();
+    assert_eq!(Some(stored), acls.to_nfsacl(ALL, (0, 0)));
+
+    let file = root.create(&dir, "file").await.file.unwrap();
+    for (uid, expected) in [(5, Status::Ok), (6, Status::Access)] {
+        let read = client(&running, uid).await.call::<Read>(ReadArgs { file: file.clone(), offset: 0, count: 1 }).await;
+        assert_eq!(status(read), expected, "{uid}");
+    }
+}
+
 /// `readdir` skips entries with the file ID 0.
 #[tokio::test]
 async fn entries_without_attributes_have_a_file_id() {
