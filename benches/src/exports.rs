@@ -10,7 +10,7 @@ use forebay_chaos::lab::{self, kernel_client::KernelClient, namespace, net::Net,
 
 use crate::{
     client::Client,
-    process::{process_cpu, resident_bytes},
+    process::{CpuPartition, process_cpu, resident_bytes},
 };
 
 const CLIENTS: usize = 16;
@@ -25,7 +25,10 @@ pub fn run(count: usize) -> Result<()> {
     for (scheme, path) in [("nfs3", "/mnt/filer"), ("nfs", "/")] {
         let net = Net::create()?;
         let filer = KernelClient::new(include_str!("guest-exports.sh")).variable("COUNT", count);
+        // User-Mode Linux makes system calls several times faster on one processor than on several.
+        let partition = CpuPartition::with_servers_on(1)?;
         let mut filer = filer.file_server().memory_mb(768).limit(4 * TIME_LIMIT).boot(&net)?;
+        partition.pin_load()?;
         filer.wait_for("MARK serving")?;
         let source = filer.address();
         // Without the server's root export, a directory appears only once it is discovered.
@@ -35,7 +38,7 @@ pub fn run(count: usize) -> Result<()> {
             9 => format!("/v{}/nested/file", number - 1),
             _ => format!("/v{number}/file"),
         };
-        let measure = |condition: &str| {
+        let mut measure = |condition: &str, number: u32| {
             let started = Instant::now();
             let node = Server::start_with(&net, Vec::new(), 60, vec![rule.clone()])?;
             while node.export(&["list"])?.1.matches("(discovered)").count() < count {
@@ -49,15 +52,20 @@ pub fn run(count: usize) -> Result<()> {
             let sockets =
                 ["netns", "exec", net.name(), "ss", "-Htn", "state", "established", "dst", &source.to_string()];
             let connections = lab::run(Command::new("ip").args(sockets))?.lines().count();
+            filer.signal(&format!("mountd{number}"))?;
+            let mark = format!("MARK mountd{number}");
+            let line = filer.wait_for(&mark)?;
+            let mountd = line.split_whitespace().last().context("no CPU time")?.parse::<f64>()? / 100.0;
             println!(
                 "{scheme}, {condition}: {count} exports listed after {listed:.1} s, a file found in each after \
-                 {served:.1} s; {cpu:.1} s of the node's CPU, {connections} connections, {mib} MiB"
+                 {served:.1} s; {mountd:.1} s of mountd's CPU, {cpu:.1} s of the node's, {connections} connections, \
+                 {mib} MiB"
             );
             Ok(node)
         };
         // The kernel asks `mountd` at the first use of each export, and that takes longer the more exports it has.
-        drop(measure("the server's first client")?);
-        let _node = measure("a second, new node")?;
+        drop(measure("the server's first client", 1)?);
+        let _node = measure("a second, new node", 2)?;
 
         filer.signal("add")?;
         filer.wait_for("MARK added")?;

@@ -25,6 +25,14 @@ echo 2 >/proc/fs/nfsd/nfsv4gracetime
 rpc.nfsd 8
 echo Y >/proc/fs/nfsd/v4_end_grace
 echo "MARK serving"
+# mountd's CPU time during each measurement, in hundredths of a second.
+before=0
+for number in 1 2; do
+  await mountd$number
+  used=$(awk '{ print $14 + $15 }' "/proc/$(pidof rpc.mountd)/stat")
+  echo "MARK mountd$number $((used - before))"
+  before=$used
+done
 await add
 mount --bind /mnt/filer/added /mnt/filer/added
 exportfs -o rw,secure,no_subtree_check,fsid=1 '*:/mnt/filer/added'
