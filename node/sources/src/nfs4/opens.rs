@@ -71,9 +71,7 @@ impl Drop for OpenGuard {
                 () = unlinked.cancelled() => {}
                 () = engine.closed.cancelled() => return,
             }
-            for (key, stateid) in engine.opens.release(&key) {
-                close(&engine, &key.file.handle, stateid);
-            }
+            close_each(&engine, engine.opens.release(&key));
         });
     }
 }
@@ -125,9 +123,7 @@ impl Opens {
 
     fn record(&self, engine: &Arc<Engine>, key: &Key, opened: &OpenOk) -> Stateid {
         return_delegation(engine, &key.file.handle, opened);
-        if let Some((old, stateid)) = self.insert(key.clone(), opened.stateid) {
-            close(engine, &old.file.handle, stateid);
-        }
+        close_each(engine, self.insert(key.clone(), opened.stateid));
         current(opened.stateid)
     }
 
@@ -217,9 +213,7 @@ impl Opens {
     pub async fn close_idle(&self, engine: &Arc<Engine>) {
         loop {
             tokio::time::sleep(IDLE_SWEEP).await;
-            for (key, stateid) in self.take_idle() {
-                close(engine, &key.file.handle, stateid);
-            }
+            close_each(engine, self.take_idle());
         }
     }
 
@@ -245,6 +239,13 @@ pub(super) async fn send_close(
         None => Request::machine(engine, Kind::Close, ops),
     };
     Ok(engine.call(request).await?.failed().unwrap_or(Status::Ok))
+}
+
+/// Closes opens that were removed from the table.
+pub(super) fn close_each(engine: &Arc<Engine>, opens: impl IntoIterator<Item = (Key, Stateid)>) {
+    for (key, stateid) in opens {
+        close(engine, &key.file.handle, stateid);
+    }
 }
 
 /// Closes an open in the background. The CLOSE stays queued while the source is unreachable, because a leaked open

@@ -55,9 +55,7 @@ remote_source!(Nfs4Source {
     }
 
     fn before_unlink(&self, file: &ObjectId) {
-        for (key, stateid) in self.engine.opens.mark_unlinked(file) {
-            opens::close(&self.engine, &key.file.handle, stateid);
-        }
+        opens::close_each(&self.engine, self.engine.opens.mark_unlinked(file));
     }
 
     async fn list_names(&self, by: &RequestContext, dir: &ObjectId, limit: usize) -> Result<Vec<Bytes>, SourceError> {
