@@ -434,6 +434,29 @@ async fn pinned_files_survive_eviction_and_pin_limit_is_enforced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn file_counts_as_pinned_only_with_its_data_on_the_device() {
+    let home = tempfile::tempdir().unwrap();
+    let node = Node::with(with_store(home.path(), 16 << 20)).await;
+    let pinned_mib = || node.cached().cache().stats().pinned_bytes >> 20;
+    // A client has read the new files, so RAM holds tentative versions of them.
+    for (name, size) in [("new/small", MIB), ("new/large", 3 * MIB)] {
+        node.put(name, pattern(1, size));
+        node.cat(name).await;
+    }
+    let totals = node.totals("pin", json!({ "paths": ["/data/new"] })).await;
+    assert_eq!((totals.pinned_files, pinned_mib()), (2, 4), "{totals:?}");
+
+    // With timestamps in the future, no version becomes stable.
+    node.upstream().stopped_clock.store(true, Ordering::Relaxed);
+    node.put("future/small", pattern(2, MIB));
+    node.put("future/large", pattern(3, 3 * MIB));
+    node.totals("evict", json!({ "paths": ["/data"] })).await;
+    let (_, report) = node.lines("pin", json!({ "paths": ["/data/future"] })).await;
+    assert_eq!((report.totals.pinned_files, report.totals.failed, pinned_mib()), (0, 2, 0), "{report:?}");
+    assert!(report.failures.iter().all(|failure| failure.reason.contains("clock")), "{report:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn invalid_requests_are_rejected_with_explanation() {
     let node = Node::new().await;
     for (verb, body, status, message) in [

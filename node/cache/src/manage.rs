@@ -162,6 +162,13 @@ impl CachedSource {
         }
     }
 
+    /// Whether a file has data whose cached version is tentative. Such data stays in RAM, and is dropped when the
+    /// version becomes stable.
+    fn is_tentative(&self, entry: &TreeEntry) -> bool {
+        let file = self.attributes.table.peek(entry.key);
+        entry.attributes.size > 0 && file.is_some_and(|file| !file.state().version.is_stable())
+    }
+
     /// Whether a file is completely cached. Reads no data.
     fn is_present(&self, entry: &TreeEntry) -> bool {
         let size = entry.attributes.size;
@@ -193,8 +200,7 @@ impl CachedSource {
     /// Pins a file's selected stripes, and writes those of their chunks that are only in RAM to the NVMe store.
     async fn pin_stripes(&self, entry: &TreeEntry, stripes: &Stripes) -> Result<(), PinLimit> {
         let (cache, is_selected) = (&self.data.cache, |index: u32| stripes.has_chunk(entry.key, index.into()));
-        let is_stable = self.attributes.table.peek(entry.key).is_none_or(|file| file.state().version.is_stable());
-        if let Some((version, size)) = self.version_and_size(entry).filter(|_| is_stable) {
+        if let Some((version, size)) = self.version_and_size(entry).filter(|_| !self.is_tentative(entry)) {
             let indices: Vec<_> = match size {
                 ..=CHUNK => vec![0],
                 _ => cache.file_presence(entry.key, version).map(|chunk| chunk.index).collect(),

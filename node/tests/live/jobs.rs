@@ -97,6 +97,24 @@ fn each_stripe_of_a_large_file_is_fetched_and_pinned_once() {
     assert!(nodes.iter().all(|mib| mib % 64 <= 3) && nodes.iter().sum::<u64>().abs_diff(193) <= 3, "{nodes:?}");
 }
 
+/// The file owner caches a tentative version of a new file, and grants it until the attribute timeout expires.
+#[test]
+fn files_that_have_just_changed_are_pinned_completely() {
+    let farm = cluster("no_root_squash,actimeo=1h", 400, &[]);
+    let tree = farm.home.path().join("tree");
+    fs::create_dir_all(&tree).unwrap();
+    // Two of the three nodes are not the file owner.
+    for node in 0..3 {
+        for (name, mib) in [("small", 1), ("large", 8)] {
+            fs::write(tree.join(name), vec![node as u8; (mib * MIB) as usize]).unwrap();
+            let path = format!("/tree/{name}");
+            let text = run(&farm, node, &["pin", &path, "--this-node"]);
+            assert!(text.contains("1 pinned") && pinned_mib(&farm)[node] == mib, "{text}{:?}", pinned_mib(&farm));
+            run(&farm, node, &["evict", "/tree"]);
+        }
+    }
+}
+
 #[test]
 fn background_job_outlives_the_node_that_runs_it() {
     let files: Vec<_> = (0..60).map(|number| (format!("shot/{number}"), MIB)).collect();

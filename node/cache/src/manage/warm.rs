@@ -51,6 +51,8 @@ const STABLE_WAIT: Duration = Duration::from_millis(2100);
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of attempts for a file that keeps changing.
 const ATTEMPTS_MAX: u32 = 3;
+const TENTATIVE_PIN: &str = "cannot pin a file that is still changing; pin it when it is complete, or correct the \
+    source's clock if it is ahead of this node's";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WarmOptions {
@@ -155,7 +157,7 @@ impl Warmer<'_> {
             } else if self.target.top.kind() != FileKind::Directory {
                 // No fresh listing covered this file, so it is looked up regardless of the cache.
                 queue.ready.push_back(Job::Open(Box::new(entry), 1));
-            } else if is_present() {
+            } else if is_present() && !self.target.source.is_tentative(&entry) {
                 self.count_done(&entry, true);
                 present.push(entry);
             } else if !is_stable(&entry.attributes, wall_clock()) && queue.deferred.len() < DEFERRED_MAX {
@@ -281,9 +283,17 @@ impl Warmer<'_> {
         }
         self.cache_object(&object, stamp).await;
         entry.attributes.size = size;
+        if self.can_become_stable(&entry, &object) {
+            return Some(Job::Open(Box::new(entry), 1));
+        }
         self.count_done(&entry, size == 0);
         self.confirm_pin(&entry).await;
         None
+    }
+
+    /// Whether the cached version is tentative only because the file owner has not revalidated it yet.
+    fn can_become_stable(&self, entry: &TreeEntry, object: &ObjectInfo) -> bool {
+        self.target.source.is_tentative(entry) && is_stable(&object.attributes, wall_clock())
     }
 
     /// Caches an object and its piggybacked data. Waits while the cache has no room.
@@ -324,6 +334,18 @@ impl Warmer<'_> {
         }
         self.progress.at(self.target.display_path(&entry.path));
         let file = self.cache_object(&object, stamp).await;
+        entry.attributes.size = object.attributes.size;
+        while self.can_become_stable(&entry, &object) {
+            match source.attributes.attributes_at_source(&self.target.user, &file).await {
+                Ok(_) => break,
+                Err(SourceError::Unavailable) if self.wait_to_retry().await => {}
+                Err(SourceError::Unavailable) => return None,
+                Err(error) => {
+                    self.count_failed(&entry, error);
+                    return None;
+                }
+            }
+        }
         let (version_id, size) = {
             let state = file.state();
             (state.version_id(), state.attributes.size)
@@ -412,16 +434,20 @@ impl Warmer<'_> {
         }
     }
 
-    /// Confirms that all of a file is pinned. A file that does not fit completely is unpinned and reported.
+    /// Confirms that all of a file is pinned. A file that does not fit or is still changing is unpinned and reported.
     async fn confirm_pin(&self, entry: &TreeEntry) {
         if !self.pin {
             return;
         }
-        match self.target.source.pin_stripes(entry, &self.target.stripes).await {
+        let pinned = match self.target.source.is_tentative(entry) {
+            true => Err(String::from(TENTATIVE_PIN)),
+            false => self.target.source.pin_stripes(entry, &self.target.stripes).await.map_err(|it| it.to_string()),
+        };
+        match pinned {
             Ok(()) => self.progress.update(|totals| totals.pinned_files += self.target.share(entry).0),
             Err(error) => {
                 let _ = self.target.source.data.cache.pin_file(entry.key, false).await;
-                self.progress.fail(self.target.display_path(&entry.path), error.to_string());
+                self.progress.fail(self.target.display_path(&entry.path), error);
             }
         }
     }
