@@ -9,7 +9,7 @@ use std::{
 };
 
 use forebay_node::client::Session;
-use forebay_proto::nfs4::{Attr, Attributes, FileHandle, LockType, Op, OpReply, Stateid, Status, open};
+use forebay_proto::nfs4::{Attr, Attributes, FileHandle, LockType, Op, OpReply, Stateid, Status, acl::ACL, open};
 
 use crate::{
     common::{done, ops, run, status},
@@ -223,6 +223,27 @@ async fn invalid_export_commands_are_rejected_with_explanation() {
     }
     let listed = change(&farm, 2, &["list"]);
     assert_eq!(listed.lines().count(), 2, "{listed}");
+}
+
+/// A node contacts the source of a discovered export only when it must, and the file owner can supply the attributes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_node_reports_acl_support_for_a_handle_from_another_node() {
+    let farm = three_nodes();
+    farm.wait("the rule is accepted", || {
+        farm.export(0, &["add", &format!("/all={},discover=on", farm.source_url("/"))]).0
+    });
+    for node in 0..3 {
+        farm.wait("the export is discovered", || farm.export(node, &["list"]).1.contains("/all/tree"));
+    }
+    let (handle, _) = opened(&farm.client(0, "first").await, "/all/tree/more", open::ACCESS_READ, 0).await;
+    for node in 1..3 {
+        let session = farm.client(node, &format!("client of {node}")).await;
+        let request = || vec![ops::putfh(&handle), ops::getattr(&[Attr::SupportedAttrs])];
+        assert_eq!(retry_status(&session, request).await, Status::Ok);
+        let replies = done(&session, request()).await;
+        let supported = Attributes::from_fattr(&value!(replies, GetAttr)).unwrap().supported_attrs.unwrap();
+        assert!(supported.has_number(ACL), "node {node}");
+    }
 }
 
 /// Conflicting exports are added at two nodes concurrently. One is refused, and all nodes serve the same exports.
