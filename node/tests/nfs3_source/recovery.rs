@@ -231,6 +231,22 @@ async fn stale_root_is_remounted_and_mount_error_is_returned() {
     panic!("the root was not remounted");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn mount_list_has_an_entry_only_after_a_stale_root() {
+    let bench = Bench::new().await;
+    let entries = || {
+        let knobs = bench.server.knobs.lock();
+        knobs.mounts - knobs.unmounts
+    };
+    bench.root().await;
+    assert_eq!(entries(), 0, "a node that vanishes leaves no entry");
+    bench.server.tree.lock().generation = 2;
+    bench.root().await;
+    assert_eq!(entries(), 1, "the server may have invalidated the handle because of UMNT");
+    bench.source.close().await;
+    assert_eq!(entries(), 0);
+}
+
 /// The server loses a reply, and goes on answering others on the same connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mutation_is_retransmitted_if_reply_is_lost_on_live_connection() {

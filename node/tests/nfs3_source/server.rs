@@ -40,6 +40,7 @@ pub struct Knobs {
     pub refuse_mount: Option<Status>,
     pub received: Vec<ReceivedCall>,
     pub mounts: usize,
+    pub unmounts: usize,
     /// Delays the execution of the next call of this procedure.
     pub slow: Option<(u32, std::time::Duration)>,
     drc: HashMap<u32, Bytes>,
@@ -148,7 +149,9 @@ fn handle_call(record: Bytes, tree: &Mutex<Tree>, knobs: &Mutex<Knobs>) -> Optio
     let mut knobs = knobs.lock();
     if header.program == mount::PROGRAM {
         ReplyHeader::Accepted(AcceptStatus::Success).encode(xid, &mut writer);
-        if let mount::Call::Mnt(path) = mount::Call::decode(procedure, &mut arguments).unwrap().unwrap() {
+        let call = mount::Call::decode(procedure, &mut arguments).unwrap().unwrap();
+        knobs.unmounts += usize::from(matches!(call, mount::Call::Umnt(_)));
+        if let mount::Call::Mnt(path) = call {
             knobs.mounts += 1;
             let refuse = knobs.refuse_mount.or((&path[..] != b"/data").then_some(Status::NoEnt));
             let result = match refuse {

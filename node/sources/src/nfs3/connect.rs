@@ -2,6 +2,9 @@
 //!
 //! All NFS connections go to one address, and the host name is resolved again once all are lost. MNT is repeated only
 //! if it failed or the root handle became stale.
+//!
+//! The first MNT is followed by UMNT at once. The server's mount list is advisory, Linux reads all of it for each MNT,
+//! and a Spot node that vanishes would leave an entry for each export.
 
 use std::{
     io,
@@ -21,9 +24,11 @@ use forebay_proto::{
 };
 use forebay_vfs::{SourceError, SourceHandle};
 use tokio::{
+    sync::SemaphorePermit,
     task::JoinHandle,
     time::{sleep, timeout},
 };
+use tokio_util::sync::DropGuard;
 
 use super::{
     engine::{DecodeError, Engine, Request, Root, ServerLimits, decode},
@@ -177,6 +182,37 @@ async fn connect(engine: &Engine, address: SocketAddr, params: &ConnectParams<'_
     }
 }
 
+/// A short-lived connection to the port mapper or to MOUNT.
+struct SideConnection<'a> {
+    engine: &'a Engine,
+    link: Arc<Link>,
+    /// The timeout of each call.
+    limit: Duration,
+    _closes: DropGuard,
+    _permit: Option<SemaphorePermit<'a>>,
+}
+
+impl<'a> SideConnection<'a> {
+    /// Connects to the program of `P`.
+    async fn open<P: Procedure>(engine: &'a Engine, port: u16, limit: Duration) -> Result<Self, ConnectError> {
+        let _permit = engine.side_connections.acquire().await.ok();
+        let link = dial(engine, port, connect_params(engine, (P::PROGRAM, P::VERSION), limit)).await?;
+        Ok(Self { engine, limit, _closes: link.closed.clone().drop_guard(), link, _permit })
+    }
+
+    async fn call<P: Procedure>(&self, arguments: &P::Arguments) -> Result<P::Reply, ConnectError> {
+        let credential = Request::machine(self.engine).credential;
+        let call = async {
+            let build = |xid| call_record::<P>(xid, &credential, arguments);
+            let reply = self.link.send(0, build).await.map_err(|_| ConnectError::Closed)?;
+            self.engine.counters.sent(Kind::Session, Duration::ZERO);
+            reply.await.map_err(|_| ConnectError::Closed)
+        };
+        let record = timeout(self.limit, call).await.unwrap_or(Err(ConnectError::TimedOut));
+        Ok(decode::<P>(record?)?)
+    }
+}
+
 /// One call on a connection of its own.
 async fn call_once<P: Procedure>(
     engine: &Engine,
@@ -184,18 +220,7 @@ async fn call_once<P: Procedure>(
     limit: Duration,
     arguments: &P::Arguments,
 ) -> Result<P::Reply, ConnectError> {
-    let _permit = engine.side_connections.acquire().await;
-    let link = dial(engine, port, connect_params(engine, (P::PROGRAM, P::VERSION), limit)).await?;
-    let _closes = link.closed.clone().drop_guard();
-    let credential = Request::machine(engine).credential;
-    let call = async {
-        let build = |xid| call_record::<P>(xid, &credential, arguments);
-        let reply = link.send(0, build).await.map_err(|_| ConnectError::Closed)?;
-        engine.counters.sent(Kind::Session, Duration::ZERO);
-        reply.await.map_err(|_| ConnectError::Closed)
-    };
-    let record = timeout(limit, call).await.unwrap_or(Err(ConnectError::TimedOut));
-    Ok(decode::<P>(record?)?)
+    SideConnection::open::<P>(engine, port, limit).await?.call::<P>(arguments).await
 }
 
 /// Queries the port mapper. `None` if it is unreachable or the program is not registered.
@@ -258,11 +283,11 @@ pub(super) async fn maintain_mount(engine: Arc<Engine>) {
 
 async fn keep_mounted(engine: Arc<Engine>) {
     let (mut delay, mut last_error, mut number) = (RECONNECT_DELAY_MIN, String::new(), 0);
-    let mut receiver = engine.root.subscribe();
+    let (mut receiver, mut stays_listed) = (engine.root.subscribe(), false);
     while !engine.closed.is_cancelled() {
         number += 1;
         let mounted = tokio::select! {
-            mounted = mount(&engine, number) => mounted,
+            mounted = mount(&engine, Attempt { number, stays_listed }) => mounted,
             () = engine.closed.cancelled() => return,
         };
         let error = match mounted {
@@ -277,6 +302,8 @@ async fn keep_mounted(engine: Arc<Engine>) {
                     _ = receiver.wait_for(Option::is_none) => {}
                     () = engine.closed.cancelled() => {}
                 }
+                // The root is stale, perhaps because this server invalidates handles at UMNT.
+                stays_listed = true;
                 continue;
             }
             Err(error) => error,
@@ -306,27 +333,38 @@ async fn keep_mounted(engine: Arc<Engine>) {
     }
 }
 
+/// One attempt to mount. The fields are those of [`Root`].
+#[derive(Clone, Copy)]
+struct Attempt {
+    number: u64,
+    stays_listed: bool,
+}
+
 /// Mounts the export path, and fetches the server's limits.
-async fn mount(engine: &Engine, number: u64) -> Result<Root, ConnectError> {
+async fn mount(engine: &Engine, attempt: Attempt) -> Result<Root, ConnectError> {
     match known_mount_port(engine) {
-        Some(port) => match mount_at(engine, number, vec![port]).await {
+        Some(port) => match mount_at(engine, attempt, vec![port]).await {
             Err(ConnectError::Refused(status)) => return Err(ConnectError::Refused(status)),
             Err(error) => tracing::debug!(%error, port, "MOUNT failed on its last port"),
             Ok(root) => return Ok(root),
         },
         None => tracing::debug!(source = %engine.options.host, "looking for the MOUNT service"),
     }
-    mount_at(engine, number, mount_ports(engine).await).await
+    mount_at(engine, attempt, mount_ports(engine).await).await
 }
 
-async fn mount_at(engine: &Engine, number: u64, ports: Vec<u16>) -> Result<Root, ConnectError> {
-    let path = path(engine)?;
+async fn mount_at(engine: &Engine, attempt: Attempt, ports: Vec<u16>) -> Result<Root, ConnectError> {
+    let (path, Attempt { number, stays_listed }) = (path(engine)?, attempt);
     let mut failed = ConnectError::Closed;
     for port in ports {
-        let reply = call_once::<Mnt>(engine, port, CONNECT_TIMEOUT.min(engine.options.call_timeout), &path).await;
-        let mounted = match reply {
-            Ok(Ok(mounted)) => mounted,
-            Ok(Err(refused)) => {
+        let reply = async {
+            let limit = CONNECT_TIMEOUT.min(engine.options.call_timeout);
+            let connection = SideConnection::open::<Mnt>(engine, port, limit).await?;
+            Ok::<_, ConnectError>((connection.call::<Mnt>(&path).await?, connection))
+        };
+        let (mounted, connection) = match reply.await {
+            Ok((Ok(mounted), connection)) => (mounted, connection),
+            Ok((Err(refused), _)) => {
                 failed = ConnectError::Refused(refused.status);
                 continue;
             }
@@ -344,9 +382,15 @@ async fn mount_at(engine: &Engine, number: u64, ports: Vec<u16>) -> Result<Root,
         }
         engine.mount_port.store(port.into(), Ordering::Relaxed);
         let handle = SourceHandle::new(&mounted.root).ok_or(ConnectError::Refused(Status::BadHandle))?;
-        let limits = timeout(engine.options.call_timeout, fetch_limits(engine, &handle)).await;
+        let unlist = async {
+            if !stays_listed && let Err(error) = connection.call::<Umnt>(&path).await {
+                tracing::debug!(%error, "cannot remove the entry from the source's mount list");
+            }
+            drop(connection);
+        };
+        let (limits, ()) = tokio::join!(timeout(engine.options.call_timeout, fetch_limits(engine, &handle)), unlist);
         let limits = limits.map_err(|_| ConnectError::TimedOut)??;
-        return Ok(Root { handle, number, limits });
+        return Ok(Root { handle, number, stays_listed, limits });
     }
     Err(failed)
 }
@@ -386,9 +430,9 @@ async fn probe_acls(engine: &Engine) {
     }
 }
 
-/// UMNT, if there was a MNT.
+/// UMNT, if the server's mount list has an entry.
 pub(super) async fn unmount(engine: &Engine) {
-    let is_mounted = matches!(*engine.root.borrow(), Some(Ok(_))) && !engine.is_down();
+    let is_mounted = matches!(*engine.root.borrow(), Some(Ok(Root { stays_listed: true, .. }))) && !engine.is_down();
     let (Ok(path), Some(port), true) = (path(engine), known_mount_port(engine), is_mounted) else { return };
     if let Err(error) = call_once::<Umnt>(engine, port, CONNECT_TIMEOUT, &path).await {
         tracing::debug!(%error, "cannot unmount the source");

@@ -99,6 +99,8 @@ pub(super) struct Root {
     pub handle: SourceHandle,
     /// Sequence number of the MNT attempt that returned the handle.
     pub number: u64,
+    /// The entry in the server's mount list remains until the source is closed.
+    pub stays_listed: bool,
     /// FSINFO and PATHCONF.
     pub limits: ServerLimits,
 }
