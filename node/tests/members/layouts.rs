@@ -138,9 +138,7 @@ async fn layouts_direct_clients_to_stripe_owners() {
 
 async fn address_is_known(session: &Session, layout: &[DataServer], gone: SocketAddr) -> bool {
     for server in layout {
-        if let GetDeviceInfoReply::Ok(_) = device(session, server.device, 4096).await
-            && address(session, server.device).await == gone
-        {
+        if layouts::address(&device(session, server.device, 4096).await) == Some(gone) {
             return true;
         }
     }
