@@ -165,8 +165,10 @@ impl CachedSource {
     /// Whether a file has data whose cached version is tentative. Such data stays in RAM, and is dropped when the
     /// version becomes stable.
     fn is_tentative(&self, entry: &TreeEntry) -> bool {
-        let file = self.attributes.table.peek(entry.key);
-        entry.attributes.size > 0 && file.is_some_and(|file| !file.state().version.is_stable())
+        self.attributes.table.peek(entry.key).is_some_and(|file| {
+            let state = file.state();
+            state.attributes.size > 0 && !state.version.is_stable()
+        })
     }
 
     /// Whether a file is completely cached. Reads no data.

@@ -6,6 +6,7 @@
 //! listed again, so that out-of-band changes are seen regardless of the policy.
 
 use std::{
+    slice,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -229,6 +230,31 @@ impl Warmer<'_> {
         should_retry
     }
 
+    /// Repeats a request for `files` while the source is unavailable, and returns the reply with its request's stamp.
+    /// Returns `None` after counting the files as failed, or once the command has timed out.
+    async fn request<T, F>(&self, files: &[TreeEntry], send: impl Fn() -> F) -> Option<(T, RequestStamp)>
+    where
+        F: Future<Output = Result<T, SourceError>>,
+    {
+        loop {
+            let stamp = self.target.source.attributes.stamp_request();
+            let error = match send().await {
+                Ok(reply) => {
+                    self.retry.reset();
+                    return Some((reply, stamp));
+                }
+                Err(error) => error,
+            };
+            if error != SourceError::Unavailable {
+                files.iter().for_each(|entry| self.count_failed(entry, error));
+                return None;
+            }
+            if !self.wait_to_retry().await {
+                return None;
+            }
+        }
+    }
+
     async fn fetch_batch(&self, files: Vec<TreeEntry>) -> Vec<Job> {
         let source = &self.target.source;
         let ctx = for_client(&self.target.user);
@@ -240,19 +266,8 @@ impl Warmer<'_> {
         for entry in &files {
             self.pin(entry).await;
         }
-        let (replies, stamp) = loop {
-            let stamp = source.attributes.stamp_request();
-            match source.context.remote.lookup_attributes_many(&ctx, &targets, options).await {
-                Ok(replies) => break (replies, stamp),
-                Err(SourceError::Unavailable) if self.wait_to_retry().await => {}
-                Err(SourceError::Unavailable) => return Vec::new(),
-                Err(error) => {
-                    files.iter().for_each(|entry| self.count_failed(entry, error));
-                    return Vec::new();
-                }
-            }
-        };
-        self.retry.reset();
+        let lookup = || source.context.remote.lookup_attributes_many(&ctx, &targets, options);
+        let Some((replies, stamp)) = self.request(&files, lookup).await else { return Vec::new() };
         let mut open = Vec::new();
         for (entry, reply) in files.into_iter().zip(replies) {
             self.progress.at(self.target.display_path(&entry.path));
@@ -306,23 +321,11 @@ impl Warmer<'_> {
 
     /// Looks up a file that is to be fetched chunk by chunk, and returns its next job.
     async fn start_large(&self, mut entry: TreeEntry, attempt: u32) -> Option<Job> {
-        let source = &self.target.source;
+        let (attributes, user) = (&self.target.source.attributes, &self.target.user);
         self.pin(&entry).await;
-        let (object, stamp) = loop {
-            let stamp = source.attributes.stamp_request();
-            let options = LookupOptions { access: true, read: 0, open: false };
-            match source.attributes.lookup_attributes(&self.target.user, LookupTarget::Object(entry.id), options).await
-            {
-                Ok(object) => break (object, stamp),
-                Err(SourceError::Unavailable) if self.wait_to_retry().await => {}
-                Err(SourceError::Unavailable) => return None,
-                Err(error) => {
-                    self.count_failed(&entry, error);
-                    return None;
-                }
-            }
-        };
-        self.retry.reset();
+        let options = LookupOptions { access: true, read: 0, open: false };
+        let lookup = || attributes.lookup_attributes(user, LookupTarget::Object(entry.id), options);
+        let (object, stamp) = self.request(slice::from_ref(&entry), lookup).await?;
         if object.attributes.kind != FileKind::Regular {
             self.count_failed(&entry, SourceError::Stale);
             return None;
@@ -335,16 +338,8 @@ impl Warmer<'_> {
         self.progress.at(self.target.display_path(&entry.path));
         let file = self.cache_object(&object, stamp).await;
         entry.attributes.size = object.attributes.size;
-        while self.can_become_stable(&entry, &object) {
-            match source.attributes.attributes_at_source(&self.target.user, &file).await {
-                Ok(_) => break,
-                Err(SourceError::Unavailable) if self.wait_to_retry().await => {}
-                Err(SourceError::Unavailable) => return None,
-                Err(error) => {
-                    self.count_failed(&entry, error);
-                    return None;
-                }
-            }
+        if self.can_become_stable(&entry, &object) {
+            self.request(slice::from_ref(&entry), || attributes.attributes_at_source(user, &file)).await?;
         }
         let (version_id, size) = {
             let state = file.state();
