@@ -83,6 +83,27 @@ async fn small_reads_of_a_constantly_changing_file_fetch_no_chunks_until_it_rest
 }
 
 #[tokio::test]
+async fn small_reads_follow_a_second_writer_at_a_slow_source() {
+    use std::{os::unix::fs::FileExt as _, sync::atomic::Ordering};
+
+    let bench = Bench::new(Consistency::Strict).await;
+    bench.put("f", vec![255; 2 * MIB]);
+    bench.upstream.delay_us.store(20_000, Ordering::Relaxed);
+    let writer = std::fs::File::options().write(true).open(bench.home.path().join("f")).unwrap();
+    for round in 0..40_u8 {
+        // The file also shrinks and grows, so that some reads end at its end.
+        let length = if round % 2 == 0 { 100 } else { 4096 };
+        let offset = (MIB + MIB / 2) as u64;
+        writer.set_len(offset).unwrap();
+        writer.write_all_at(&vec![round; length], offset).unwrap();
+        let file = bench.open("f").await.unwrap();
+        assert_eq!(bench.read(&file, offset, 4096).await, vec![round; length], "round {round}");
+    }
+    let bytes = bench.upstream.read_bytes.load(Ordering::Relaxed);
+    assert!(bytes < 10 * MIB as u64, "{bytes} bytes for 40 small reads");
+}
+
+#[tokio::test]
 async fn out_of_band_change_before_own_write_is_detected() {
     let bench = Bench::new(Consistency::CloseToOpen).await;
     bench.put("f", "aaaaaaaa");
