@@ -16,23 +16,15 @@ use forebay_proto::{
     xdr::Opaque,
 };
 use parking_lot::Mutex;
-use quick_cache::sync::Cache;
-use tokio::sync::Semaphore;
 
-const NAMES_MAX: usize = 16 << 10;
-const POSITIVE_TTL: Duration = Duration::from_secs(600);
-const NEGATIVE_TTL: Duration = Duration::from_secs(60);
-/// How long a request waits for the refresh of an expired result before it uses that result.
-const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+use self::lookup_cache::LookupCache;
+
+mod lookup_cache;
+
 /// How long a name is reported after its last failed lookup.
 const UNMAPPED_TTL: Duration = Duration::from_secs(3600);
 const UNMAPPED_MAX: usize = 16;
 const DOMAINS_MAX: usize = 16;
-/// A name service that hangs occupies at most this many threads.
-const LOOKUPS_MAX: usize = 8;
-
-/// Results, with the time at which they expire.
-type Ids = Cache<(Table, Vec<u8>), (Option<u32>, Instant)>;
 
 /// The database in which a name is looked up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -66,10 +58,16 @@ impl Table {
 /// The mapping of one node.
 #[derive(Debug)]
 pub struct IdMap {
+    resolver: Arc<Resolver>,
+    ids: LookupCache<(Table, Vec<u8>), u32>,
+    names: LookupCache<(Table, u32), String>,
+}
+
+/// Looks up names, and records the problems that `forebay doctor` reports.
+#[derive(Debug, Default)]
+struct Resolver {
     /// Names of other domains are not local users. `None`: every domain is accepted.
     domain: Option<String>,
-    ids: Arc<Ids>,
-    lookups: Arc<Semaphore>,
     unmapped: Mutex<BTreeMap<String, Instant>>,
     /// The domains of the names that were mapped without their domain.
     ignored_domains: Mutex<BTreeSet<String>>,
@@ -83,13 +81,13 @@ impl Default for IdMap {
 
 impl IdMap {
     pub fn new(domain: Option<String>) -> Self {
-        let (ids, lookups) = (Arc::new(Cache::new(NAMES_MAX)), Arc::new(Semaphore::new(LOOKUPS_MAX)));
-        Self { domain, ids, lookups, unmapped: Mutex::default(), ignored_domains: Mutex::default() }
+        let resolver = Arc::new(Resolver { domain, ..Resolver::default() });
+        Self { resolver, ids: LookupCache::new(), names: LookupCache::new() }
     }
 
     /// The configured domain.
     pub fn domain(&self) -> Option<&str> {
-        self.domain.as_deref()
+        self.resolver.domain.as_deref()
     }
 
     /// The ID of an owner or group. `None` if its name is unknown on this machine.
@@ -98,52 +96,13 @@ impl IdMap {
             Principal::Id(id) => return Some(*id),
             Principal::Name(name) => (table, name.to_vec()),
         };
-        let Some((cached, expires)) = self.ids.get(&key) else { return self.look_up(key).await };
-        if Instant::now() < expires {
-            return cached;
-        }
-        // Other requests use the expired result meanwhile, so a name service that hangs delays only this one.
-        self.ids.insert(key.clone(), (cached, Instant::now() + NEGATIVE_TTL));
-        tokio::time::timeout(REFRESH_TIMEOUT, self.look_up(key)).await.unwrap_or_else(|_| {
-            tracing::warn!(name = ?principal, "the name service does not answer; using an expired owner mapping");
-            cached
-        })
-    }
-
-    async fn look_up(&self, key: (Table, Vec<u8>)) -> Option<u32> {
-        let table = key.0;
-        let name = String::from_utf8_lossy(&key.1).into_owned();
-        let (candidates, ids) = (local_names(&name, self.domain()), self.ids.clone());
-        // The thread stores the result, so that a lookup which outlasts its caller serves the next one.
-        let lookup = move || {
-            let found = candidates.iter().find_map(|name| Some((table.id(name)?, !name.contains('@'))));
-            let ttl = if found.is_some() { POSITIVE_TTL } else { NEGATIVE_TTL };
-            ids.insert(key, (found.map(|(id, _)| id), Instant::now() + ttl));
-            found
-        };
-        let found = self.run_blocking(lookup).await;
-        if let (Some((_, true)), Some((_, domain))) = (found, name.rsplit_once('@')) {
-            let mut domains = self.ignored_domains.lock();
-            if domains.len() < DOMAINS_MAX {
-                domains.insert(domain.to_ascii_lowercase());
-            }
-        }
-        self.record(name, found.is_some());
-        found.map(|(id, _)| id)
-    }
-
-    async fn run_blocking<T: Send + 'static>(&self, lookup: impl FnOnce() -> Option<T> + Send + 'static) -> Option<T> {
-        let permit = self.lookups.clone().acquire_owned().await.ok()?;
-        let run = move || {
-            let _permit = permit;
-            lookup()
-        };
-        tokio::task::spawn_blocking(run).await.ok()?
+        let resolver = self.resolver.clone();
+        self.ids.get(key, Instant::now(), move |(table, name)| resolver.id(*table, name)).await
     }
 
     /// The domains whose equal names are one user here, because no domain is configured. Empty unless there are several.
     pub fn merged_domains(&self) -> Vec<String> {
-        let domains = self.ignored_domains.lock();
+        let domains = self.resolver.ignored_domains.lock();
         if domains.len() > 1 { domains.iter().cloned().collect() } else { Vec::new() }
     }
 
@@ -160,7 +119,7 @@ impl IdMap {
 
     /// `name@domain` for an ID, or the ID itself if it has no name. The configured domain overrides `domain`.
     pub async fn principal(&self, table: Table, id: u32, domain: &str) -> Principal {
-        let name = self.run_blocking(move || table.name(id)).await;
+        let name = self.names.get((table, id), Instant::now(), |(table, id)| table.name(*id)).await;
         let qualify = |name: String| match name.contains('@') {
             true => name,
             false => format!("{name}@{}", self.domain().unwrap_or(domain)),
@@ -170,9 +129,26 @@ impl IdMap {
 
     /// Some of the names that could not be mapped lately.
     pub fn unmapped(&self) -> Vec<String> {
-        let mut unmapped = self.unmapped.lock();
+        let mut unmapped = self.resolver.unmapped.lock();
         unmapped.retain(|_, failed| failed.elapsed() < UNMAPPED_TTL);
         unmapped.keys().cloned().collect()
+    }
+}
+
+impl Resolver {
+    /// Blocks until the name service answers.
+    fn id(&self, table: Table, name: &[u8]) -> Option<u32> {
+        let name = String::from_utf8_lossy(name).into_owned();
+        let candidates = local_names(&name, self.domain.as_deref());
+        let found = candidates.iter().find_map(|name| Some((table.id(name)?, !name.contains('@'))));
+        if let (Some((_, true)), Some((_, domain))) = (found, name.rsplit_once('@')) {
+            let mut domains = self.ignored_domains.lock();
+            if domains.len() < DOMAINS_MAX {
+                domains.insert(domain.to_ascii_lowercase());
+            }
+        }
+        self.record(name, found.is_some());
+        found.map(|(id, _)| id)
     }
 
     fn record(&self, name: String, is_mapped: bool) {
@@ -223,35 +199,6 @@ mod tests {
         assert_eq!((map.id(Table::Users, &name("root@one")).await, map.merged_domains().len()), (Some(0), 0));
         assert_eq!(map.id(Table::Users, &name("root@two")).await, Some(0));
         assert_eq!(map.merged_domains(), ["one", "two"]);
-    }
-
-    #[tokio::test]
-    async fn expired_mapping_is_used_only_while_the_name_service_hangs() {
-        let map = IdMap::default();
-        let expire = || map.ids.insert((Table::Users, b"root@lab".to_vec()), (Some(7), Instant::now()));
-        let hung = map.lookups.acquire_many(LOOKUPS_MAX as u32).await;
-        expire();
-        let root = name("root@lab");
-        assert_eq!(tokio::time::timeout(10 * REFRESH_TIMEOUT, map.id(Table::Users, &root)).await, Ok(Some(7)));
-        drop(hung);
-        expire();
-        assert_eq!(map.id(Table::Users, &root).await, Some(0));
-    }
-
-    #[tokio::test]
-    async fn hung_name_service_occupies_few_threads() {
-        let (map, gate) = (IdMap::default(), Arc::new(Mutex::new(())));
-        let started = Arc::new(std::sync::atomic::AtomicUsize::new(0));
-        std::mem::forget(gate.lock());
-        for _ in 0..3 * LOOKUPS_MAX {
-            let (gate, started) = (gate.clone(), started.clone());
-            let hung = map.run_blocking(move || {
-                started.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-                gate.try_lock_for(Duration::from_secs(2)).map(drop)
-            });
-            assert!(tokio::time::timeout(Duration::from_millis(5), hung).await.is_err());
-        }
-        assert!(started.load(std::sync::atomic::Ordering::Relaxed) <= LOOKUPS_MAX);
     }
 
     #[tokio::test]

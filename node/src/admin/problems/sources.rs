@@ -92,8 +92,9 @@ fn add_owners(admin: &AdminState, findings: &mut Vec<Finding>) {
     let ids = admin.network.id_map();
     let (unmapped, domains) = (ids.unmapped(), ids.merged_domains());
     if !unmapped.is_empty() {
-        let why =
-            format!("cannot map these owner names, so their files belong to nobody whom clients know: {unmapped:?}");
+        let why = format!(
+            "cannot map these owner names, so clients see an unknown owner or an expired mapping: {unmapped:?}"
+        );
         let advice = "Make the source send numeric owners, or give the nodes the source's name service (SSSD or LDAP) and \
                       check --id-domain, or use an nfs3:// URL.";
         add_finding(findings, Severity::Warning, "unmapped-owners", why, advice);
