@@ -34,6 +34,9 @@ struct Knobs {
     fuse_before: AtomicI64,
     /// Like `fuse`, for the next record with this operation.
     fuse_at: Mutex<Option<OpNumber>>,
+    /// The next record with this operation holds all replies back for this time.
+    hold_at: Mutex<Option<(OpNumber, Duration)>>,
+    held_until: Mutex<Option<Instant>>,
     records: AtomicU64,
     max_reads: AtomicU64,
     accepted: AtomicU64,
@@ -129,6 +132,11 @@ impl Proxy {
         *self.knobs.fuse_at.lock() = Some(operation);
     }
 
+    /// Forwards the next call with this operation, and then no replies for `time`.
+    pub fn hold_replies_after_next(&self, operation: OpNumber, time: Duration) {
+        *self.knobs.hold_at.lock() = Some((operation, time));
+    }
+
     /// Drops the `nth` record from now and cuts all connections.
     pub fn cut_before(&self, nth: i64) {
         self.knobs.fuse_before.store(nth, Ordering::Relaxed);
@@ -193,7 +201,11 @@ async fn forward_calls(
                 std::mem::take(&mut *cut.lock()).cancel();
                 return;
             }
-            let is_target = knobs.fuse_at.lock().take_if(|at| ops.iter().any(|op| op.number() == *at)).is_some();
+            let has = |operation| ops.iter().any(|op| op.number() == operation);
+            if let Some((_, time)) = knobs.hold_at.lock().take_if(|(at, _)| has(*at)) {
+                *knobs.held_until.lock() = Some(Instant::now() + time);
+            }
+            let is_target = knobs.fuse_at.lock().take_if(|at| has(*at)).is_some();
             let last = knobs.fuse.fetch_sub(1, Ordering::Relaxed) == 1 || is_target;
             if last {
                 muted.store(true, Ordering::Relaxed);
@@ -226,7 +238,8 @@ async fn forward_replies(
     let reading = async {
         let mut chunk = vec![0; 64 << 10];
         while let Ok(read @ 1..) = from.read(&mut chunk).await {
-            if sender.send((due(knobs), chunk[..read].to_vec())).await.is_err() {
+            let due = knobs.held_until.lock().map_or(due(knobs), |until| until.max(due(knobs)));
+            if sender.send((due, chunk[..read].to_vec())).await.is_err() {
                 return;
             }
         }

@@ -321,6 +321,23 @@ async fn opens_are_reclaimed_after_server_restart() {
     bench.source.close().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn open_that_is_released_during_its_reclaim_is_closed() {
+    let mut bench = Bench::with(Lab::default(), |it| it.call_timeout = Duration::from_secs(60)).await;
+    std::fs::write(bench.lab.path("file"), b"hello").unwrap();
+    let file = bench.find(&user(0), bench.root().await, "file").await;
+    let open = bench.source.keep_open(&user(0), &file).await.unwrap();
+    // A released open stays in the table for 3 s.
+    let delay = Duration::from_secs(4);
+    bench.proxy.hold_replies_after_next(OpNumber::Open, delay);
+    bench.restart().await;
+    let opens = || bench.running.as_ref().unwrap().server.files.counts().0;
+    eventually("the server has granted the reclaim", || opens() == 1).await;
+    drop(open);
+    tokio::time::sleep(delay).await;
+    eventually("the reclaimed open is closed", || opens() == 0).await;
+}
+
 /// The maximum number of in-flight mutations wait for a source that restarts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiting_mutations_do_not_block_session_recovery() {

@@ -157,15 +157,18 @@ impl Opens {
             Err(_) => return,
         };
         let mut table = self.table.lock();
-        if table.find(&key) != Some(before) {
-            return;
-        }
-        match reclaimed {
-            Ok(opened) => match table.held.get_mut(&key) {
+        match (table.find(&key), reclaimed) {
+            // The open was released meanwhile, and its CLOSE has the stateid from before the restart.
+            (None, Ok(opened)) => {
+                drop(table);
+                close(engine, &key.file.handle, opened.stateid);
+            }
+            (found, _) if found != Some(before) => {}
+            (_, Ok(opened)) => match table.held.get_mut(&key) {
                 Some(held_open) => held_open.stateid = Some(opened.stateid),
                 None => drop(table.cached.entry(key).and_modify(|cached| cached.stateid = opened.stateid)),
             },
-            Err(status) => {
+            (_, Err(status)) => {
                 tracing::debug!(status = status.name(), "cannot reclaim an open at the source");
                 table.invalidate(&key);
             }
