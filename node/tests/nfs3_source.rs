@@ -11,6 +11,8 @@ mod common;
 mod encrypted;
 #[path = "nfs3_source/methods.rs"]
 mod methods;
+#[path = "nfs3_source/mounting.rs"]
+mod mounting;
 #[path = "nfs3_source/ordering.rs"]
 mod ordering;
 #[path = "nfs3_source/real.rs"]

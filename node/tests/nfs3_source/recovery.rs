@@ -239,7 +239,7 @@ async fn mount_list_has_an_entry_only_after_a_stale_root() {
         knobs.mounts - knobs.unmounts
     };
     bench.root().await;
-    assert_eq!(entries(), 0, "a node that vanishes leaves no entry");
+    eventually("a node that vanishes leaves no entry", || entries() == 0).await;
     bench.server.tree.lock().generation = 2;
     bench.root().await;
     assert_eq!(entries(), 1, "the server may have invalidated the handle because of UMNT");

@@ -41,6 +41,12 @@ pub struct Knobs {
     pub received: Vec<ReceivedCall>,
     pub mounts: usize,
     pub unmounts: usize,
+    /// Delays every call with this program and procedure.
+    pub delays: HashMap<(u32, u32), std::time::Duration>,
+    /// If set, NFSACL's NULL procedure succeeds after this many calls have been ignored.
+    pub ignored_acl_calls: Option<usize>,
+    /// Whether UMNT makes all filehandles stale.
+    pub unmount_invalidates: bool,
     /// Delays the execution of the next call of this procedure.
     pub slow: Option<(u32, std::time::Duration)>,
     drc: HashMap<u32, Bytes>,
@@ -121,9 +127,10 @@ async fn serve(
     loop {
         while let Some(record) = records.next_record(&mut input).unwrap() {
             let _ = stalled.wait_for(|stalled| !stalled).await;
-            let procedure = rpc::Call::decode(Reader::new(record.clone())).unwrap().header.procedure;
-            let slow = knobs.lock().slow.take_if(|(slow, _)| *slow == procedure);
-            if let Some((_, time)) = slow {
+            let header = rpc::Call::decode(Reader::new(record.clone())).unwrap().header;
+            let slow = knobs.lock().slow.take_if(|(slow, _)| *slow == header.procedure).map(|(_, time)| time);
+            let delay = slow.or(knobs.lock().delays.get(&(header.program, header.procedure)).copied());
+            if let Some(time) = delay {
                 tokio::time::sleep(time).await;
             }
             let Some(reply) = handle_call(record, &tree, &knobs) else {
@@ -150,7 +157,10 @@ fn handle_call(record: Bytes, tree: &Mutex<Tree>, knobs: &Mutex<Knobs>) -> Optio
     if header.program == mount::PROGRAM {
         ReplyHeader::Accepted(AcceptStatus::Success).encode(xid, &mut writer);
         let call = mount::Call::decode(procedure, &mut arguments).unwrap().unwrap();
-        knobs.unmounts += usize::from(matches!(call, mount::Call::Umnt(_)));
+        if let mount::Call::Umnt(_) = call {
+            knobs.unmounts += 1;
+            tree.lock().generation += u64::from(knobs.unmount_invalidates);
+        }
         if let mount::Call::Mnt(path) = call {
             knobs.mounts += 1;
             let refuse = knobs.refuse_mount.or((&path[..] != b"/data").then_some(Status::NoEnt));
@@ -159,6 +169,13 @@ fn handle_call(record: Bytes, tree: &Mutex<Tree>, knobs: &Mutex<Knobs>) -> Optio
                 None => Ok(mount::MountOk { root: tree.lock().handle(1), flavors: List::new(vec![1]).unwrap() }),
             };
             mount::Reply::Mnt(result).encode(&mut writer);
+        }
+        return Some(writer.finish().to_bytes());
+    }
+    if let (nfs3::acl::PROGRAM, Some(ignored)) = (header.program, &mut knobs.ignored_acl_calls) {
+        match ignored {
+            0 => ReplyHeader::Accepted(AcceptStatus::Success).encode(xid, &mut writer),
+            _ => *ignored -= 1,
         }
         return Some(writer.finish().to_bytes());
     }

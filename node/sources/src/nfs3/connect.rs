@@ -31,6 +31,7 @@ use tokio::{
 use tokio_util::sync::DropGuard;
 
 use super::{
+    acl,
     engine::{DecodeError, Engine, Request, Root, ServerLimits, decode},
     errors::source_error,
     lookup::filehandle,
@@ -53,6 +54,10 @@ const MOUNT_PORT: u16 = 20_048;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the port mapper, which is often behind a firewall that drops packets.
 const PORTMAP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout of MNT doubles up to this, so that an overloaded `mountd` eventually gets enough time.
+const MNT_TIMEOUT_MAX: Duration = Duration::from_secs(120);
+/// How long a mount waits for the reply to UMNT, which it does not need.
+const UMNT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Interval between probes of a source that is down.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// The authentication flavours AUTH_NONE and AUTH_SYS, as MNT lists them.
@@ -186,8 +191,6 @@ async fn connect(engine: &Engine, address: SocketAddr, params: &ConnectParams<'_
 struct SideConnection<'a> {
     engine: &'a Engine,
     link: Arc<Link>,
-    /// The timeout of each call.
-    limit: Duration,
     _closes: DropGuard,
     _permit: Option<SemaphorePermit<'a>>,
 }
@@ -197,10 +200,10 @@ impl<'a> SideConnection<'a> {
     async fn open<P: Procedure>(engine: &'a Engine, port: u16, limit: Duration) -> Result<Self, ConnectError> {
         let _permit = engine.side_connections.acquire().await.ok();
         let link = dial(engine, port, connect_params(engine, (P::PROGRAM, P::VERSION), limit)).await?;
-        Ok(Self { engine, limit, _closes: link.closed.clone().drop_guard(), link, _permit })
+        Ok(Self { engine, _closes: link.closed.clone().drop_guard(), link, _permit })
     }
 
-    async fn call<P: Procedure>(&self, arguments: &P::Arguments) -> Result<P::Reply, ConnectError> {
+    async fn call<P: Procedure>(&self, arguments: &P::Arguments, limit: Duration) -> Result<P::Reply, ConnectError> {
         let credential = Request::machine(self.engine).credential;
         let call = async {
             let build = |xid| call_record::<P>(xid, &credential, arguments);
@@ -208,7 +211,7 @@ impl<'a> SideConnection<'a> {
             self.engine.counters.sent(Kind::Session, Duration::ZERO);
             reply.await.map_err(|_| ConnectError::Closed)
         };
-        let record = timeout(self.limit, call).await.unwrap_or(Err(ConnectError::TimedOut));
+        let record = timeout(limit, call).await.unwrap_or(Err(ConnectError::TimedOut));
         Ok(decode::<P>(record?)?)
     }
 }
@@ -220,7 +223,7 @@ async fn call_once<P: Procedure>(
     limit: Duration,
     arguments: &P::Arguments,
 ) -> Result<P::Reply, ConnectError> {
-    SideConnection::open::<P>(engine, port, limit).await?.call::<P>(arguments).await
+    SideConnection::open::<P>(engine, port, limit).await?.call::<P>(arguments, limit).await
 }
 
 /// Queries the port mapper. `None` if it is unreachable or the program is not registered.
@@ -284,10 +287,12 @@ pub(super) async fn maintain_mount(engine: Arc<Engine>) {
 async fn keep_mounted(engine: Arc<Engine>) {
     let (mut delay, mut last_error, mut number) = (RECONNECT_DELAY_MIN, String::new(), 0);
     let (mut receiver, mut stays_listed) = (engine.root.subscribe(), false);
+    let mut mnt_timeout = engine.options.call_timeout;
     while !engine.closed.is_cancelled() {
         number += 1;
+        let began = Instant::now();
         let mounted = tokio::select! {
-            mounted = mount(&engine, Attempt { number, stays_listed }) => mounted,
+            mounted = mount(&engine, Attempt { number, stays_listed, mnt_timeout }) => mounted,
             () = engine.closed.cancelled() => return,
         };
         let error = match mounted {
@@ -308,6 +313,9 @@ async fn keep_mounted(engine: Arc<Engine>) {
             }
             Err(error) => error,
         };
+        if began.elapsed() >= mnt_timeout && mnt_timeout < MNT_TIMEOUT_MAX {
+            mnt_timeout = (mnt_timeout * 2).min(MNT_TIMEOUT_MAX);
+        }
         match error {
             // The server is reachable, so callers that need the root get its error.
             ConnectError::Refused(status) => {
@@ -333,11 +341,12 @@ async fn keep_mounted(engine: Arc<Engine>) {
     }
 }
 
-/// One attempt to mount. The fields are those of [`Root`].
+/// One attempt to mount. The first two fields are those of [`Root`].
 #[derive(Clone, Copy)]
 struct Attempt {
     number: u64,
     stays_listed: bool,
+    mnt_timeout: Duration,
 }
 
 /// Mounts the export path, and fetches the server's limits.
@@ -354,13 +363,13 @@ async fn mount(engine: &Engine, attempt: Attempt) -> Result<Root, ConnectError> 
 }
 
 async fn mount_at(engine: &Engine, attempt: Attempt, ports: Vec<u16>) -> Result<Root, ConnectError> {
-    let (path, Attempt { number, stays_listed }) = (path(engine)?, attempt);
+    let (path, Attempt { number, stays_listed, mnt_timeout }) = (path(engine)?, attempt);
     let mut failed = ConnectError::Closed;
     for port in ports {
         let reply = async {
             let limit = CONNECT_TIMEOUT.min(engine.options.call_timeout);
             let connection = SideConnection::open::<Mnt>(engine, port, limit).await?;
-            Ok::<_, ConnectError>((connection.call::<Mnt>(&path).await?, connection))
+            Ok::<_, ConnectError>((connection.call::<Mnt>(&path, mnt_timeout).await?, connection))
         };
         let (mounted, connection) = match reply.await {
             Ok((Ok(mounted), connection)) => (mounted, connection),
@@ -383,13 +392,14 @@ async fn mount_at(engine: &Engine, attempt: Attempt, ports: Vec<u16>) -> Result<
         engine.mount_port.store(port.into(), Ordering::Relaxed);
         let handle = SourceHandle::new(&mounted.root).ok_or(ConnectError::Refused(Status::BadHandle))?;
         let unlist = async {
-            if !stays_listed && let Err(error) = connection.call::<Umnt>(&path).await {
+            if !stays_listed && let Err(error) = connection.call::<Umnt>(&path, UMNT_TIMEOUT).await {
                 tracing::debug!(%error, "cannot remove the entry from the source's mount list");
             }
             drop(connection);
         };
         let (limits, ()) = tokio::join!(timeout(engine.options.call_timeout, fetch_limits(engine, &handle)), unlist);
         let limits = limits.map_err(|_| ConnectError::TimedOut)??;
+        engine.has_acls.get_or_try_init(|| acl::is_supported(engine)).await?;
         return Ok(Root { handle, number, stays_listed, limits });
     }
     Err(failed)
@@ -398,11 +408,8 @@ async fn mount_at(engine: &Engine, attempt: Attempt, ports: Vec<u16>) -> Result<
 async fn fetch_limits(engine: &Engine, root: &SourceHandle) -> Result<ServerLimits, SourceError> {
     let request = Request::machine(engine);
     let root = filehandle(root)?;
-    let (info, pathconf, ()) = tokio::join!(
-        engine.call::<FsInfo>(&request, &root),
-        engine.call::<PathConf>(&request, &root),
-        probe_acls(engine)
-    );
+    let (info, pathconf) =
+        tokio::join!(engine.call::<FsInfo>(&request, &root), engine.call::<PathConf>(&request, &root));
     let mut limits = ServerLimits::default();
     // The defaults stay if the server does not report its limits.
     if let Ok(info) = info?.reply {
@@ -415,19 +422,6 @@ async fn fetch_limits(engine: &Engine, root: &SourceHandle) -> Result<ServerLimi
         Err(error) => tracing::debug!(%error, "cannot get the source's maximum name length"),
     }
     Ok(limits)
-}
-
-/// Finds out whether the server speaks NFSACL, unless that is known.
-async fn probe_acls(engine: &Engine) {
-    if engine.has_acls.get().is_none() {
-        let request = Request::machine(engine);
-        let reply = timeout(engine.options.call_timeout / 2, engine.call::<nfs3::acl::Null>(&request, &())).await;
-        if let Ok(reply) = reply
-            && !matches!(reply, Err(SourceError::Unavailable))
-        {
-            let _ = engine.has_acls.set(reply.is_ok());
-        }
-    }
 }
 
 /// UMNT, if the server's mount list has an entry.

@@ -6,7 +6,7 @@
 use std::{
     future::Future,
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
@@ -25,7 +25,7 @@ use forebay_vfs::{
 };
 use parking_lot::Mutex;
 use tokio::{
-    sync::{Notify, Semaphore, mpsc, watch},
+    sync::{Notify, OnceCell, Semaphore, mpsc, watch},
     time::timeout,
 };
 use tokio_util::sync::CancellationToken;
@@ -155,7 +155,7 @@ pub(super) struct Shared {
     /// Limits the connections to the port mapper and to MOUNT.
     pub side_connections: Semaphore,
     /// Whether the server speaks NFSACL, once that is known.
-    pub has_acls: OnceLock<bool>,
+    pub has_acls: OnceCell<bool>,
     /// The most recent attributes received for each object.
     pub attr_cache: AttrCache,
     /// Cancelled when the connection is closed.
@@ -187,7 +187,7 @@ impl Engine {
             options,
             state: Arc::default(),
             side_connections: Semaphore::new(SIDE_CONNECTIONS_MAX),
-            has_acls: OnceLock::new(),
+            has_acls: OnceCell::new(),
             attr_cache: AttrCache::default(),
             closed: CancellationToken::new(),
             no_plus: AtomicBool::new(false),
