@@ -23,12 +23,16 @@ impl CachedSource {
         if let Some(acl) = cached {
             return Ok(acl);
         }
-        let acl = self.context.remote.acl(&for_client(user), &file.id()).await;
-        let acl = acl.map_err(|error| self.attributes.mark_if_stale(file, error))?;
+        let acl = self.acl_at_source(user, file).await?;
         let mut state = file.state();
         if state.changing == 0 && state.epoch <= stamp.epoch && state.version_id() == version {
             state.cold_mut().acl = Some(Box::new((digest(user), CoarseTime::at(stamp.at), acl.clone())));
         }
         Ok(acl)
+    }
+
+    pub(crate) async fn acl_at_source(&self, user: &Credentials, file: &Arc<CachedFile>) -> Result<Acl, SourceError> {
+        let acl = self.context.remote.acl(&for_client(user), &file.id()).await;
+        acl.map_err(|error| self.attributes.mark_if_stale(file, error))
     }
 }

@@ -492,6 +492,10 @@ impl Volume for CachedVolume {
         self.0.acl(user, &downcast_arc(object)?).await
     }
 
+    async fn acl_at_source(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<Acl> {
+        self.0.acl_at_source(user, &downcast_arc(object)?).await
+    }
+
     async fn set_acl(&self, user: &Credentials, object: &Arc<dyn Object>, acl: &Acl) -> Result<()> {
         self.0.set_acl(user, downcast(&**object)?, acl).await
     }

@@ -355,6 +355,28 @@ async fn default_acl_of_a_local_directory_is_stored_and_inherited() {
     }
 }
 
+#[tokio::test]
+async fn setting_one_acl_preserves_a_second_writers_change_to_the_other() {
+    use forebay_vfs::acl::{PosixAcl, PosixAcls};
+    use nfs3::acl::{ACCESS, ALL, DEFAULT, GetAcl, SetAcl};
+    let lab = Lab::default().uncached();
+    std::fs::create_dir(lab.path("dir")).unwrap();
+    let source = lab.start().await;
+    let cache = crate::common::cache_of(source.address).await;
+    let (direct, cached) = (client(&source, 0).await, client(&cache, 0).await);
+    let at_source = direct.find(&direct.mount("/data").await, "dir").await;
+    let in_cache = cached.find(&cached.mount("/data").await, "dir").await;
+    cached.call::<GetAcl>((in_cache.clone(), ALL)).await.unwrap();
+
+    let mut access = PosixAcl::of_mode(0o755);
+    (access.users, access.mask) = ([(5, 0)].into(), Some(5));
+    let acls = PosixAcls::new(access, Some(PosixAcl::of_mode(0o750)));
+    direct.call::<SetAcl>((at_source.clone(), acls.to_nfsacl(ACCESS, (0, 0)).unwrap())).await.unwrap();
+    cached.call::<SetAcl>((in_cache, acls.to_nfsacl(DEFAULT, (0, 0)).unwrap())).await.unwrap();
+    let excluded = client(&source, 5).await.call::<Lookup>(dir_op(&at_source, "name")).await;
+    assert_eq!(status(excluded), Status::Access);
+}
+
 /// `readdir` skips entries with the file ID 0.
 #[tokio::test]
 async fn entries_without_attributes_have_a_file_id() {

@@ -478,6 +478,11 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
         Err(SourceError::UNSUPPORTED)
     }
 
+    /// As [`Volume::acl`], but never from a cache.
+    async fn acl_at_source(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<Acl> {
+        self.acl(user, object).await
+    }
+
     /// Replaces an object's ACL with one in the volume's model.
     async fn set_acl(&self, _user: &Credentials, _object: &Arc<dyn Object>, _acl: &Acl) -> Result<()> {
         Err(SourceError::UNSUPPORTED)

@@ -83,7 +83,9 @@ pub(crate) async fn update_posix(
         acls if acls.default.is_some() && !is_directory(node) => Err(Status::Access),
         acls => Ok(acls),
     };
-    let acl = match stored(cx, node).await? {
+    node.volume().determine_acl_model().await?.ok_or(Status::NotSupp)?;
+    // An update of a cached ACL would undo another machine's change.
+    let acl = match node.volume().acl_at_source(&cx.credentials(node), &node.file).await? {
         Acl::Posix(current) => Acl::Posix(checked(current)?),
         Acl::Nfs4(current) => {
             let acls = checked(translate::to_displayed_posix(&current, is_directory(node)))?;
