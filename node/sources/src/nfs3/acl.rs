@@ -28,7 +28,7 @@ const PROBES_MAX: u32 = 3;
 pub(super) async fn is_supported(engine: &Engine) -> Result<bool, SourceError> {
     let (request, mut round_trip) = (Request::machine(engine), Duration::ZERO);
     for _ in 0..PROBES_MAX {
-        let limit = engine.options.call_timeout / 2 + round_trip.min(engine.options.call_timeout);
+        let limit = engine.options.call_timeout / 4 + round_trip.min(engine.options.call_timeout);
         match timeout(limit, engine.call::<nfsacl::Null>(&request, &())).await {
             Ok(Err(SourceError::Unavailable)) => return Err(SourceError::Unavailable),
             Ok(reply) => return Ok(reply.is_ok()),

@@ -20,11 +20,12 @@ use forebay_proto::{
         mount::{self, DirPath, Export, Mnt, Umnt},
         portmap::{self, GetPort, Mapping},
     },
+    rpc::Credential,
     xdr::Opaque,
 };
 use forebay_vfs::{SourceError, SourceHandle};
 use tokio::{
-    sync::SemaphorePermit,
+    sync::OwnedSemaphorePermit,
     task::JoinHandle,
     time::{sleep, timeout},
 };
@@ -37,7 +38,7 @@ use super::{
     lookup::filehandle,
 };
 use crate::{
-    counters::Kind,
+    counters::{Kind, SourceCounters},
     resolve,
     rpc::{
         backoff::{RECONNECT_DELAY_MAX, RECONNECT_DELAY_MIN, jittered},
@@ -56,8 +57,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const PORTMAP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout of MNT doubles up to this, so that an overloaded `mountd` eventually gets enough time.
 const MNT_TIMEOUT_MAX: Duration = Duration::from_secs(120);
-/// How long a mount waits for the reply to UMNT, which it does not need.
-const UMNT_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long a mount waits for the reply to UMNT, in case the server invalidates the root handle.
+const UMNT_WAIT: Duration = Duration::from_millis(250);
 /// Interval between probes of a source that is down.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// The authentication flavours AUTH_NONE and AUTH_SYS, as MNT lists them.
@@ -188,27 +189,30 @@ async fn connect(engine: &Engine, address: SocketAddr, params: &ConnectParams<'_
 }
 
 /// A short-lived connection to the port mapper or to MOUNT.
-struct SideConnection<'a> {
-    engine: &'a Engine,
+struct SideConnection {
     link: Arc<Link>,
+    credential: Credential,
+    counters: Arc<SourceCounters>,
     _closes: DropGuard,
-    _permit: Option<SemaphorePermit<'a>>,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
-impl<'a> SideConnection<'a> {
+impl SideConnection {
     /// Connects to the program of `P`.
-    async fn open<P: Procedure>(engine: &'a Engine, port: u16, limit: Duration) -> Result<Self, ConnectError> {
-        let _permit = engine.side_connections.acquire().await.ok();
+    async fn open<P: Procedure>(engine: &Engine, port: u16, limit: Duration) -> Result<Self, ConnectError> {
+        let permits =
+            if P::PROGRAM == mount::PROGRAM { &engine.mount_connections } else { &engine.portmap_connections };
+        let _permit = permits.clone().acquire_owned().await.ok();
         let link = dial(engine, port, connect_params(engine, (P::PROGRAM, P::VERSION), limit)).await?;
-        Ok(Self { engine, _closes: link.closed.clone().drop_guard(), link, _permit })
+        let (credential, counters) = (Request::machine(engine).credential, engine.counters.clone());
+        Ok(Self { _closes: link.closed.clone().drop_guard(), link, credential, counters, _permit })
     }
 
     async fn call<P: Procedure>(&self, arguments: &P::Arguments, limit: Duration) -> Result<P::Reply, ConnectError> {
-        let credential = Request::machine(self.engine).credential;
         let call = async {
-            let build = |xid| call_record::<P>(xid, &credential, arguments);
+            let build = |xid| call_record::<P>(xid, &self.credential, arguments);
             let reply = self.link.send(0, build).await.map_err(|_| ConnectError::Closed)?;
-            self.engine.counters.sent(Kind::Session, Duration::ZERO);
+            self.counters.sent(Kind::Session, Duration::ZERO);
             reply.await.map_err(|_| ConnectError::Closed)
         };
         let record = timeout(limit, call).await.unwrap_or(Err(ConnectError::TimedOut));
@@ -297,7 +301,7 @@ async fn keep_mounted(engine: Arc<Engine>) {
         };
         let error = match mounted {
             Ok(root) => {
-                (delay, last_error) = (RECONNECT_DELAY_MIN, String::new());
+                (delay, last_error, mnt_timeout) = (RECONNECT_DELAY_MIN, String::new(), engine.options.call_timeout);
                 tracing::info!(
                     source = %engine.options.host, path = %engine.path, limits = ?root.limits, "source mounted"
                 );
@@ -391,13 +395,13 @@ async fn mount_at(engine: &Engine, attempt: Attempt, ports: Vec<u16>) -> Result<
         }
         engine.mount_port.store(port.into(), Ordering::Relaxed);
         let handle = SourceHandle::new(&mounted.root).ok_or(ConnectError::Refused(Status::BadHandle))?;
-        let unlist = async {
-            if !stays_listed && let Err(error) = connection.call::<Umnt>(&path, UMNT_TIMEOUT).await {
+        let unlist = tokio::spawn(async move {
+            if !stays_listed && let Err(error) = connection.call::<Umnt>(&path, CONNECT_TIMEOUT).await {
                 tracing::debug!(%error, "cannot remove the entry from the source's mount list");
             }
-            drop(connection);
-        };
-        let (limits, ()) = tokio::join!(timeout(engine.options.call_timeout, fetch_limits(engine, &handle)), unlist);
+        });
+        let limits = timeout(engine.options.call_timeout, fetch_limits(engine, &handle));
+        let (limits, _) = tokio::join!(limits, timeout(UMNT_WAIT, unlist));
         let limits = limits.map_err(|_| ConnectError::TimedOut)??;
         engine.has_acls.get_or_try_init(|| acl::is_supported(engine)).await?;
         return Ok(Root { handle, number, stays_listed, limits });

@@ -42,7 +42,7 @@ use crate::{
     },
 };
 
-/// Maximum concurrent connections to the port mapper and to MOUNT. Each may take a reserved port.
+/// Maximum concurrent connections to the port mapper, and separately to MOUNT, where each may take a reserved port.
 const SIDE_CONNECTIONS_MAX: usize = 4;
 /// A call is retransmitted after this many call timeouts, because a server may drop it without closing the connection.
 const RETRANSMIT_TIMEOUTS: u32 = 6;
@@ -152,8 +152,10 @@ impl std::ops::Deref for Engine {
 pub(super) struct Shared {
     pub options: Nfs3Options,
     pub state: Arc<ConnectionState>,
-    /// Limits the connections to the port mapper and to MOUNT.
-    pub side_connections: Semaphore,
+    /// Limits the connections to MOUNT.
+    pub mount_connections: Arc<Semaphore>,
+    /// Limits the connections to the port mapper. NFS needs one to reconnect, even while MOUNT hangs.
+    pub portmap_connections: Arc<Semaphore>,
     /// Whether the server speaks NFSACL, once that is known.
     pub has_acls: OnceCell<bool>,
     /// The most recent attributes received for each object.
@@ -186,7 +188,8 @@ impl Engine {
         let shared = Arc::new(Shared {
             options,
             state: Arc::default(),
-            side_connections: Semaphore::new(SIDE_CONNECTIONS_MAX),
+            mount_connections: Arc::new(Semaphore::new(SIDE_CONNECTIONS_MAX)),
+            portmap_connections: Arc::new(Semaphore::new(SIDE_CONNECTIONS_MAX)),
             has_acls: OnceCell::new(),
             attr_cache: AttrCache::default(),
             closed: CancellationToken::new(),
