@@ -328,7 +328,7 @@ async fn open_that_is_released_during_its_reclaim_is_closed() {
     let file = bench.find(&user(0), bench.root().await, "file").await;
     let open = bench.source.keep_open(&user(0), &file).await.unwrap();
     // A released open stays in the table for 3 s.
-    let delay = Duration::from_secs(4);
+    let delay = Duration::from_secs(6);
     bench.proxy.hold_replies_after_next(OpNumber::Open, delay);
     bench.restart().await;
     let opens = || bench.running.as_ref().unwrap().server.files.counts().0;

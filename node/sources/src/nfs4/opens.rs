@@ -157,18 +157,22 @@ impl Opens {
             Err(_) => return,
         };
         let mut table = self.table.lock();
-        match (table.find(&key), reclaimed) {
-            // The open was released meanwhile, and its CLOSE has the stateid from before the restart.
-            (None, Ok(opened)) => {
-                drop(table);
-                close(engine, &key.file.handle, opened.stateid);
+        if table.find(&key).is_some_and(|stateid| stateid != before) {
+            return;
+        }
+        match reclaimed {
+            Ok(opened) => {
+                if let Some(held_open) = table.held.get_mut(&key) {
+                    held_open.stateid = Some(opened.stateid);
+                } else if let Some(cached) = table.cached.get_mut(&key) {
+                    cached.stateid = opened.stateid;
+                } else {
+                    // The open was released meanwhile, and its CLOSE has the stateid from before the restart.
+                    drop(table);
+                    close(engine, &key.file.handle, opened.stateid);
+                }
             }
-            (found, _) if found != Some(before) => {}
-            (_, Ok(opened)) => match table.held.get_mut(&key) {
-                Some(held_open) => held_open.stateid = Some(opened.stateid),
-                None => drop(table.cached.entry(key).and_modify(|cached| cached.stateid = opened.stateid)),
-            },
-            (_, Err(status)) => {
+            Err(status) => {
                 tracing::debug!(status = status.name(), "cannot reclaim an open at the source");
                 table.invalidate(&key);
             }
