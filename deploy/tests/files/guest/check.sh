@@ -21,6 +21,8 @@ within() {
 	done
 }
 healthy() { curl -sf -m 2 -o /dev/null http://127.0.0.1:9049/healthz; }
+# Stands for a reboot, which also resets systemd's limit of five starts in 10 s.
+restart_disks() { systemctl reset-failed forebay-disks && systemctl restart forebay-disks; }
 
 # Two disks, with two names each, as an instance has them.
 mkdir -p /dev/disk/by-id
@@ -35,27 +37,27 @@ check "two disks are one" sh -c '[ "$(blockdev --getsize64 /dev/md/forebay)" -gt
 head -c 1000000 /dev/urandom >/run/data
 dd if=/run/data of=/dev/md/forebay conv=fsync 2>/dev/null
 check "the array can be stopped" mdadm --stop /dev/md/forebay
-check "after a reboot" systemctl restart forebay-disks
+check "after a reboot" restart_disks
 check "it has what was on it" cmp -n 1000000 /run/data /dev/md/forebay
 # Host names change, and udev assembles arrays early. An array from an older image records the host that created it.
 again_as() {
 	hostname "$1"
 	for disk in a b; do mdadm --incremental "/dev/ubd$disk"; done
-	systemctl restart forebay-disks && cmp -n 1000000 /run/data /dev/md/forebay && mdadm --stop /dev/md/forebay
+	restart_disks && cmp -n 1000000 /run/data /dev/md/forebay && mdadm --stop /dev/md/forebay
 }
 mdadm --stop /dev/md/forebay
 check "it is found again under another host name" again_as ip-10-0-0-7
 mdadm --assemble --run --update=name --name=ip-10-0-0-8:forebay /dev/md/forebay /dev/ubda /dev/ubdb
 mdadm --stop /dev/md/forebay
 check "so is one that has the name of the machine that made it" again_as ip-10-0-0-9
-check "and it is there" systemctl restart forebay-disks
+check "and it is there" restart_disks
 
 # One disk as an EBS volume whose name appears late. The other stands for the root volume.
 mdadm --stop /dev/md/forebay
 mdadm --zero-superblock /dev/ubda /dev/ubdb
 printf 'FOREBAY_CACHE_DISK=ebs\nFOREBAY_CACHE_VOLUMES=/dev/xvdf\n' >>/etc/forebay/environment
 (sleep 1 && ln -s ubdb /dev/xvdf) &
-check "a cache on EBS" systemctl restart forebay-disks
+check "a cache on EBS" restart_disks
 check "it uses only the listed volumes" sh -c 'grep ubdb /proc/mdstat && ! grep ubda /proc/mdstat'
 
 check "secrets are root's alone" sh -c '[ "$(stat -c %a%U /run/forebay /run/forebay/* | tr "\n" " ")" = "700root 600root 600root 600root " ]'
