@@ -82,7 +82,8 @@ impl Default for IdMap {
 impl IdMap {
     pub fn new(domain: Option<String>) -> Self {
         let resolver = Arc::new(Resolver { domain, ..Resolver::default() });
-        Self { resolver, ids: LookupCache::new(), names: LookupCache::new() }
+        let threads = lookup_cache::thread_limit();
+        Self { resolver, ids: LookupCache::new(threads.clone()), names: LookupCache::new(threads) }
     }
 
     /// The configured domain.

@@ -19,6 +19,11 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 /// A name service that hangs occupies at most this many threads.
 const LOOKUPS_MAX: usize = 8;
 
+/// The limit on lookup threads, which all caches of one name service share.
+pub(crate) fn thread_limit() -> Arc<Semaphore> {
+    Arc::new(Semaphore::new(LOOKUPS_MAX))
+}
+
 #[derive(Clone, Debug)]
 struct Entry<V> {
     value: Option<V>,
@@ -47,9 +52,8 @@ pub(crate) struct LookupCache<K, V> {
 }
 
 impl<K: Clone + Eq + Hash + Send + Sync + 'static, V: Clone + Send + Sync + 'static> LookupCache<K, V> {
-    pub(crate) fn new() -> Self {
-        let (entries, threads) = (Arc::new(Cache::new(ENTRIES_MAX)), Arc::new(Semaphore::new(LOOKUPS_MAX)));
-        Self { entries, threads, hung_until: Mutex::default() }
+    pub(crate) fn new(threads: Arc<Semaphore>) -> Self {
+        Self { entries: Arc::new(Cache::new(ENTRIES_MAX)), threads, hung_until: Mutex::default() }
     }
 
     /// The value of `key`. If its result is absent or has expired, `lookup` runs on a blocking thread.
@@ -97,7 +101,7 @@ mod tests {
 
     #[tokio::test]
     async fn value_survives_failed_lookups_for_an_hour() {
-        let (cache, start) = (LookupCache::new(), Instant::now());
+        let (cache, start) = (LookupCache::new(thread_limit()), Instant::now());
         for (minute, found, expected) in [
             (0, None, None),
             (1, Some(7), Some(7)),
@@ -116,7 +120,7 @@ mod tests {
 
     #[tokio::test]
     async fn hung_name_service_delays_one_request_and_occupies_few_threads() {
-        let (cache, start) = (LookupCache::new(), Instant::now());
+        let (cache, start) = (LookupCache::new(thread_limit()), Instant::now());
         for key in 0..200 {
             cache.get(key, start, |key| Some(*key)).await;
         }
@@ -133,7 +137,7 @@ mod tests {
                 assert_eq!(cache.get(key, start + POSITIVE_TTL, lookup).await, Some(key));
             }
         };
-        assert!(timeout(20 * REFRESH_TIMEOUT, listing).await.is_ok(), "the listing waits for each owner");
+        assert!(timeout(10 * REFRESH_TIMEOUT, listing).await.is_ok(), "the listing waits for each owner");
         drop(hang);
         drop(cache.threads.acquire_many(LOOKUPS_MAX as u32).await);
         assert_eq!(started.load(Ordering::Relaxed), LOOKUPS_MAX);
