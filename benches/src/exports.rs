@@ -94,7 +94,9 @@ fn boot_filer(net: &Net, count: usize) -> Result<(Guest<'_>, CpuPartition)> {
 fn measure_direct_client(scheme: &str, files: &[String]) -> Result<()> {
     let net = Net::create()?;
     let (mut filer, _partition) = boot_filer(&net, files.len())?;
-    let client = KernelClient::new(include_str!("guest-exports-client.sh")).file("paths", &files.join("\n"));
+    let client = KernelClient::new("/usr/bin/python3 /run/lab/client.py")
+        .file("client.py", include_str!("guest_exports_client.py"))
+        .file("paths", &files.join("\n"));
     let client = client.variable("SERVER", filer.address()).variable("SCHEME", scheme);
     let found = figure(&mut client.memory_mb(768).limit(2 * TIME_LIMIT).boot(&net)?, "MARK found")?;
     let mountd = mountd_seconds(&mut filer, 1)?;
