@@ -75,8 +75,9 @@ test-fleet: deps-test deps-fleet ## test Terraform, the image, units, alerts, da
 test-kernels: deps-test ## run the kernel suites on Linux 6.1, 6.12 and the latest, as client and as server on ext4 and XFS (several hours)
 	$(TESTED) chaos/test-kernels
 
-pictures: deps-test ## regenerate the screenshots of docs/live.md from a three-node cluster (ten minutes)
-	$(TESTED) FOREBAY_PICTURES=$(CURDIR)/docs/images $(CARGO) test --locked -p forebay-node --test live the_page
+pictures: deps-test ## regenerate the screenshots of docs/live.md (ten minutes)
+	$(TESTED) FOREBAY_PICTURES=$(CURDIR)/docs/images $(CARGO) test --locked -p forebay-node --test live -- \
+	  --test-threads=1 the_page problems_of_sources
 
 bench: deps-build deps-bench ## run the benchmarks, including NFS-Ganesha, into bench-results/report.md (about ten minutes)
 	$(RELEASED) $(CARGO) build --release --locked -p forebay-node --bin forebay
