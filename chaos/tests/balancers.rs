@@ -12,12 +12,14 @@ use forebay_chaos::lab::{
 };
 
 const LIMIT: Duration = Duration::from_secs(240);
+/// The address at which both recipes check a node's health.
+const MONITOR: &str = "--monitor=0.0.0.0:9050";
 
 #[test]
 fn haproxy_recipe_works() -> Result<()> {
     let net = Net::create()?;
     // The network includes the nodes, whose relay links have no header.
-    let node_options = vec!["--trusted-proxies=10.72.0.0/24".into()];
+    let node_options = vec!["--trusted-proxies=10.72.0.0/24".into(), MONITOR.into()];
     let mut cluster =
         Cluster::start(&net, Options { frontend: Frontend::External, node_options, ..Options::default() })?;
     let (file, recipe) = (tempfile::NamedTempFile::new()?, include_str!("../../deploy/balancers/haproxy.cfg"));
@@ -32,7 +34,9 @@ fn haproxy_recipe_works() -> Result<()> {
 #[test]
 fn ipvs_recipe_works() -> Result<()> {
     let net = Net::create()?;
-    let mut cluster = Cluster::start(&net, Options { frontend: Frontend::External, ..Options::default() })?;
+    let node_options = vec![MONITOR.into()];
+    let mut cluster =
+        Cluster::start(&net, Options { frontend: Frontend::External, node_options, ..Options::default() })?;
     let mut director = KernelClient::new(include_str!("guest/ipvs.sh"))
         .file("keepalived.conf", include_str!("../../deploy/balancers/keepalived.conf"))
         .file("sysctl.conf", include_str!("../../deploy/balancers/ipvs-sysctl.conf"))

@@ -13,7 +13,8 @@ data:
     token_file = "/etc/forebay/secret/token"
     recovery_key_file = "/etc/forebay/secret/recovery"
     admin_token_file = "/etc/forebay/secret/admin"
-    admin = "0.0.0.0:9049"
+    # The admin port stays on the loopback. For the live page: kubectl port-forward forebay-0 9049
+    monitor = "0.0.0.0:9050"
     cache = "/var/lib/forebay/cache"
     ram_cache = "2GiB"
     # The Service is a load balancer, which a node cannot detect outside an AWS target group.
@@ -104,12 +105,12 @@ spec:
             - containerPort: 111
               name: portmap-udp
               protocol: UDP
-            - containerPort: 9049
-              name: admin
+            - containerPort: 9050
+              name: monitor
           readinessProbe:
             httpGet:
               path: /healthz
-              port: admin
+              port: monitor
             periodSeconds: 2
             failureThreshold: 2
           resources:
