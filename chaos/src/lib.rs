@@ -3,6 +3,7 @@
 //!
 //! It is not a benchmark, and it touches only the processes, interfaces and mounts that it created.
 
+pub mod differential;
 pub mod faults;
 pub mod harness;
 pub mod history;

@@ -10,6 +10,7 @@ use std::{
 use anyhow::{Context, Result};
 use clap::{Args, Parser, Subcommand};
 use forebay_chaos::{
+    differential::{self, Work},
     history,
     report::Report,
     scenarios::{
@@ -32,6 +33,8 @@ enum Command {
     Run(RunArguments),
     /// Check a seeded history against docs/consistency.md; the exit status is 1 if a guarantee was broken
     History(HistoryArguments),
+    /// Compare what applications see through Forebay and on a direct mount; the exit status is 1 if they differ
+    Differential(DifferentialArguments),
     /// List the scenarios, one per line
     List,
     /// Repeat the run that a report describes
@@ -61,6 +64,28 @@ struct HistoryArguments {
     /// Use floating addresses instead of a load balancer
     #[arg(long)]
     floating: bool,
+    /// Write the nodes' logs of failed runs here
+    #[arg(long, value_name = "DIR", default_value = "chaos-report")]
+    out: PathBuf,
+}
+
+#[derive(Args)]
+struct DifferentialArguments {
+    /// The first seed
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    seed: u64,
+    /// How many consecutive seeds to run
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    seeds: u64,
+    /// Run the script that a failure printed, instead of a seed
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["seed", "seeds"])]
+    script: Option<PathBuf>,
+    /// Also run shorter variants of the script, and print the shortest that fails first
+    #[arg(long, requires = "script")]
+    shrink: bool,
+    /// The forebay binary to check [default: the one from this build]
+    #[arg(long, value_name = "PATH")]
+    binary: Option<PathBuf>,
     /// Write the nodes' logs of failed runs here
     #[arg(long, value_name = "DIR", default_value = "chaos-report")]
     out: PathBuf,
@@ -138,6 +163,7 @@ fn main() -> ExitCode {
 fn execute(command: Command) -> Result<bool> {
     match command {
         Command::History(arguments) => check_histories(&arguments),
+        Command::Differential(arguments) => compare_with_direct_mount(&arguments),
         Command::List => {
             ALL.iter().for_each(|scenario| println!("{:18} {}", scenario.name, scenario.description));
             Ok(true)
@@ -184,12 +210,7 @@ fn execute(command: Command) -> Result<bool> {
 
 fn check_histories(arguments: &HistoryArguments) -> Result<bool> {
     let duration = Duration::try_from_secs_f64(arguments.minutes * 60.0).context("--minutes")?;
-    let binary = arguments
-        .binary
-        .as_ref()
-        .map(std::fs::canonicalize)
-        .transpose()
-        .context("cannot find the binary given with --binary")?;
+    let binary = find_binary(arguments.binary.as_deref())?;
     let mut passed = true;
     for seed in (arguments.seed..).take(arguments.seeds as usize) {
         let mut options = history::Options::new(seed, duration);
@@ -201,6 +222,29 @@ fn check_histories(arguments: &HistoryArguments) -> Result<bool> {
         passed &= report.violations.is_empty();
     }
     Ok(passed)
+}
+
+fn compare_with_direct_mount(arguments: &DifferentialArguments) -> Result<bool> {
+    let binary = find_binary(arguments.binary.as_deref())?;
+    let compare = |name: &str, work: Work| -> Result<bool> {
+        let logs = arguments.out.join(format!("differential-{name}"));
+        let report = differential::run(&work, binary.as_deref(), Some(&logs)).with_context(|| name.to_owned())?;
+        print!("{name}:\n{}", report.text);
+        Ok(!report.has_differences)
+    };
+    if let Some(path) = &arguments.script {
+        let script = std::fs::read_to_string(path).with_context(|| path.display().to_string())?;
+        return compare("script", if arguments.shrink { Work::Variants(script) } else { Work::Script(script) });
+    }
+    let mut passed = true;
+    for seed in (arguments.seed..).take(arguments.seeds as usize) {
+        passed &= compare(&format!("seed-{seed}"), Work::Seed(seed))?;
+    }
+    Ok(passed)
+}
+
+fn find_binary(path: Option<&Path>) -> Result<Option<PathBuf>> {
+    path.map(std::fs::canonicalize).transpose().context("cannot find the binary given with --binary")
 }
 
 fn run_and_report(plan: &Plan, out: &Path) -> Result<bool> {

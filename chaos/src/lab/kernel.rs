@@ -43,6 +43,8 @@ pub(super) struct Boot<'a> {
     pub memory_mb: u32,
     /// Applies the workaround for extended register state (`xstate.c`) even on a CPU without AMX.
     pub xstate_workaround: bool,
+    /// See `KernelClient::processor`.
+    pub processor: Option<usize>,
 }
 
 impl Kernel {
@@ -94,7 +96,10 @@ impl Kernel {
 
 fn user_mode(netns: &str, boot: &Boot) -> Result<Command> {
     require(&[("linux.uml", "user-mode-linux")])?;
-    let mut command = in_namespace(netns, Path::new("linux.uml"));
+    let mut command = in_namespace(netns, Path::new(if boot.processor.is_some() { "taskset" } else { "linux.uml" }));
+    if let Some(index) = boot.processor {
+        command.args(["--cpu-list", &available_processor(index)?.to_string(), "linux.uml"]);
+    }
     if fs::read_to_string("/proc/cpuinfo")?.contains("amx_tile") || boot.xstate_workaround {
         let (source, library) = (boot.dir.join("xstate.c"), boot.dir.join("xstate.so"));
         fs::write(&source, XSTATE)?;
@@ -118,6 +123,18 @@ fn user_mode(netns: &str, boot: &Boot) -> Result<Command> {
         .arg(format!("uml_dir={}/", boot.dir.display()))
         .arg(format!("eth0=tuntap,{}", boot.tap));
     Ok(command)
+}
+
+/// Returns the number of a processor that this process may use. `index` wraps around.
+fn available_processor(index: usize) -> Result<usize> {
+    let status = fs::read_to_string("/proc/self/status")?;
+    let list = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:")).unwrap_or_default();
+    let mut processors = Vec::new();
+    for range in list.trim().split(',') {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        processors.extend(first.parse::<usize>()?..=last.parse::<usize>()?);
+    }
+    processors.get(index % processors.len().max(1)).copied().context("no processor is available")
 }
 
 fn emulated(netns: &str, boot: &Boot, kernel: &Path) -> Result<Command> {

@@ -41,6 +41,7 @@ pub struct KernelClient {
     kernel: Option<Kernel>,
     is_server: bool,
     xstate_workaround: bool,
+    processor: Option<usize>,
 }
 
 impl KernelClient {
@@ -56,6 +57,7 @@ impl KernelClient {
             kernel: None,
             is_server: false,
             xstate_workaround: false,
+            processor: None,
         }
     }
 
@@ -75,6 +77,13 @@ impl KernelClient {
     /// Forces the workaround for CPUs with AMX.
     pub fn xstate_workaround(mut self) -> KernelClient {
         self.xstate_workaround = true;
+        self
+    }
+
+    /// Confines a User-Mode Linux guest to one of the available processors, which `index` selects in turn. The guest's
+    /// kernel and its programs are host processes that run alternately, and they do so faster on one processor.
+    pub fn processor(mut self, index: usize) -> KernelClient {
+        self.processor = Some(index);
         self
     }
 
@@ -144,7 +153,7 @@ impl KernelClient {
         let tap = format!("tap{}", next_id());
         net.add_tap(&tap, BRIDGE)?;
         let (host, memory_mb, xstate_workaround) = (address.octets()[3], self.memory_mb, self.xstate_workaround);
-        let boot = Boot { dir: dir.path(), tap: &tap, host, memory_mb, xstate_workaround };
+        let boot = Boot { dir: dir.path(), tap: &tap, host, memory_mb, xstate_workaround, processor: self.processor };
         let child = kernel.command(net.name(), &boot).and_then(|mut command| {
             let variables = [
                 format!("LAB_ADDRESS={address}"),
@@ -249,6 +258,11 @@ impl Guest<'_> {
     pub fn console(&self) -> String {
         let bytes = fs::read(self.dir.path().join("console")).unwrap_or_default();
         String::from_utf8_lossy(&bytes).replace('\r', "")
+    }
+
+    /// Whether the script has ended or the guest has died.
+    pub fn has_ended(&mut self) -> bool {
+        !matches!(self.child.try_wait(), Ok(None)) || self.console().contains(OUTPUT_END)
     }
 
     /// Waits for the script's end.

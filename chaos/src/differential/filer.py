@@ -1,0 +1,123 @@
+"""The filer's side of a run: a service in the server guest that carries out the client guest's requests.
+
+A request and its reply are one line of JSON each. The service listens only in the run's own network namespace.
+"""
+
+import json
+import os
+import socket
+import time
+from pathlib import Path
+from typing import Any
+
+import facts
+import shell
+from facts import Facts
+from script import OWNER, Sequence, Step
+from settings import CACHED, DIRECT, FILER_ROOT, Volume
+
+PORT = 7000
+MOUNT_PORT = 20048
+EXPORT_OPTIONS = "no_root_squash,no_subtree_check,crossmnt"
+# The filer counts as idle after this time without a read, and is not waited for longer than the limit.
+IDLE_SECONDS, MAX_IDLE_WAIT_SECONDS = 0.25, 5
+# The numbers of READ, READDIR and their variants in RFC 1813, RFC 8881 and RFC 7862.
+_READS = {"proc3": (6, 16, 17), "proc4ops": (25, 26, 68)}
+
+
+def make_disk(directory: str, ignores_case: bool = False) -> str:
+    """Returns a command that mounts a new file system."""
+    mkfs = "mkfs.xfs -q -n version=ci" if ignores_case else "mkfs.ext4 -q -b 4096 -N 8000 -O ^has_journal"
+    return f"i=$(mktemp); truncate -s 400M $i; {mkfs} $i; mount -o loop $i {directory}"
+
+
+def export(volume: Volume, access: str) -> str:
+    """Returns a command that exports a volume `rw` or `ro`."""
+    return f"exportfs -o {access},{EXPORT_OPTIONS} '*:{FILER_ROOT}/{volume.name}'"
+
+
+def unexport(volume: Volume) -> str:
+    return f"exportfs -u '*:{FILER_ROOT}/{volume.name}'"
+
+
+class Filer:
+    """The client guest's connection to the service. One thread uses it at a time."""
+
+    def __init__(self, address: str) -> None:
+        self._stream = socket.create_connection((address, PORT)).makefile("rw")
+
+    def create_volume(self, volume: Volume, sequences: list[Sequence]) -> None:
+        root = f"{FILER_ROOT}/{volume.name}"
+        directories = " ".join(_directory(each, tree) for each in sequences for tree in (CACHED, DIRECT))
+        make = f"mkdir {root}; {make_disk(root, volume.ignores_case)}; mkdir -p {directories}"
+        # Nobody may list the parents, so prefetching for one sequence does not refresh what another has cached.
+        hide = f"chmod 711 {root} {root}/{CACHED} {root}/{DIRECT}"
+        self._call("check", f"{make}; {hide}; chown {OWNER}:{OWNER} {directories}; {export(volume, 'rw')}")
+
+    def check(self, command: str) -> None:
+        """Runs a command once, as root. Raises `RuntimeError` if it fails."""
+        self._call("check", command)
+
+    def change(self, sequence: Sequence, step: Step) -> tuple[str, str, bool]:
+        """Returns a command's outcome in each tree, and whether the filer served any read while it ran in the first."""
+        arguments = (step.argument, step.user, os.fsdecode(sequence.name))
+        cached, is_raced = self._call("change", _directory(sequence, CACHED), *arguments)
+        direct, _ = self._call("change", _directory(sequence, DIRECT), *arguments)
+        return cached, direct, is_raced
+
+    def snapshot(self, sequence: Sequence, tree: str) -> Facts:
+        return dict(self._call("snapshot", _directory(sequence, tree)))
+
+    def wait_until_idle(self) -> None:
+        """Waits for the nodes to finish prefetching."""
+        self._call("idle")
+
+    def _call(self, *request: object) -> Any:
+        print(json.dumps(request), file=self._stream, flush=True)
+        reply = json.loads(self._stream.readline())
+        if "error" in reply:
+            raise RuntimeError(f"at the filer: {reply['error']}")
+        return reply["result"]
+
+
+def serve(address: str) -> None:
+    """Answers the requests of one client guest."""
+    with socket.create_server((address, PORT)) as listener:
+        print("MARK serving", flush=True)
+        connection = listener.accept()[0]
+    with connection.makefile("r") as requests:
+        for line in requests:
+            try:
+                reply = {"result": _answer(json.loads(line))}
+            except (OSError, RuntimeError) as error:
+                reply = {"error": str(error)}
+            connection.sendall(json.dumps(reply).encode() + b"\n")
+
+
+def _answer(request: list[Any]) -> object:
+    match request:
+        case ["check", command]:
+            shell.check(command)
+        case ["change", directory, command, user, name]:
+            before = _count_reads()
+            outcome = shell.outcome(*shell.run(command, user, directory, os.fsencode(name)))
+            return outcome, _count_reads() != before
+        case ["snapshot", directory]:
+            return facts.snapshot(directory)
+        case ["idle"]:
+            deadline, before = time.monotonic() + MAX_IDLE_WAIT_SECONDS, -1
+            while before != (before := _count_reads()) and time.monotonic() < deadline:
+                time.sleep(IDLE_SECONDS)
+        case _:
+            raise RuntimeError(f"unknown request {request}")
+    return None
+
+
+def _count_reads() -> int:
+    rows = [line.split() for line in Path("/proc/net/rpc/nfsd").read_text().splitlines()]
+    # A row has its name, the number of its counters, and the counters.
+    return sum(int(row[2 + number]) for row in rows for number in _READS.get(row[0], ()))
+
+
+def _directory(sequence: Sequence, tree: str) -> str:
+    return f"{FILER_ROOT}/{sequence.volume.name}/{tree}/{sequence.number}"

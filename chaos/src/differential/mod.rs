@@ -1,0 +1,163 @@
+//! The differential test: seeded everyday work on kernel clients, through Forebay and on a direct mount of Linux's
+//! server. `docs/chaos.md` describes it.
+//!
+//! The Python files in this directory generate, execute and judge the work. This module gives them a filer guest, a
+//! client guest, and the nodes between the two.
+
+mod nodes;
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+    sync::atomic::Ordering,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use serde::Deserialize;
+
+use self::nodes::Nodes;
+use crate::{
+    harness::INTERRUPTED,
+    lab::{
+        self,
+        kernel::Kernel,
+        kernel_client::{Guest, KernelClient},
+        net::Net,
+        server::forebay_binary,
+    },
+};
+
+const SOURCES: [(&str, &str); 15] = [
+    ("content.py", include_str!("content.py")),
+    ("executor.py", include_str!("executor.py")),
+    ("facts.py", include_str!("facts.py")),
+    ("filer.py", include_str!("filer.py")),
+    ("generator.py", include_str!("generator.py")),
+    ("main.py", include_str!("main.py")),
+    ("mounts.py", include_str!("mounts.py")),
+    ("operations.py", include_str!("operations.py")),
+    ("oracle.py", include_str!("oracle.py")),
+    ("probes.py", include_str!("probes.py")),
+    ("report.py", include_str!("report.py")),
+    ("script.py", include_str!("script.py")),
+    ("settings.py", include_str!("settings.py")),
+    ("shell.py", include_str!("shell.py")),
+    ("shrink.py", include_str!("shrink.py")),
+];
+const FILER: &str = include_str!("filer.sh");
+const CLIENT: &str = "python3 -B /run/lab/main.py client /run/lab/sequences $ADDRESSES\n";
+/// The second address of the client guest, outside the range that [`Net`] gives to guests.
+const SPARE_ADDRESS: &str = "10.71.0.9";
+/// The client guest's exit status if it found a difference.
+const DIFFERENT: i32 = 3;
+/// Ends a run whose guest has stopped. The client guest reports a step that hangs long before that.
+const RUN_TIMEOUT: Duration = Duration::from_secs(1800);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// What a run carries out.
+#[derive(Clone, Debug)]
+pub enum Work {
+    /// The sequences and settings that a seed generates.
+    Seed(u64),
+    /// The script that a failure printed.
+    Script(String),
+    /// Shorter variants of such a script.
+    Variants(String),
+}
+
+/// The result of one run.
+#[derive(Clone, Debug)]
+pub struct Report {
+    pub has_differences: bool,
+    /// Each difference with the script that repeats it, and a last line that counts the comparisons.
+    pub text: String,
+}
+
+/// What a script needs of the lab.
+#[derive(Debug, Deserialize)]
+struct Plan {
+    kernel: String,
+    /// The exports of the standalone node, and those of the cluster.
+    standalone: Vec<String>,
+    cluster: Vec<String>,
+}
+
+/// Runs the test against `binary`, by default the `forebay` of the same build. Unless it passes, the nodes' logs are
+/// copied to `logs`.
+///
+/// # Errors
+/// Fails if the script is malformed, if a guest or a node does not start, or if too little was compared.
+pub fn run(work: &Work, binary: Option<&Path>, logs: Option<&Path>) -> Result<Report> {
+    let binary = binary.map(PathBuf::from).map_or_else(forebay_binary, Ok)?;
+    let dir = tempfile::Builder::new().prefix("forebay-differential-").tempdir()?;
+    let script = write_script(work, dir.path())?;
+    let net = Net::create()?;
+    // Runs at the same time are likely to get different processors.
+    let processor = std::process::id() as usize;
+    // The filer must outlast a client on an emulated machine.
+    let mut filer =
+        guest(FILER).file_server().processor(processor).memory_mb(1536).limit(RUN_TIMEOUT * 5).boot(&net)?;
+    let plan = python(dir.path(), &["plan", "sequences", &filer.address().to_string()])?;
+    let plan: Plan = serde_json::from_str(&plan).context("reading the plan")?;
+    filer.wait_for("MARK serving")?;
+
+    let addresses = format!("{} {SPARE_ADDRESS} {}", filer.address(), nodes::addresses().join(" "));
+    let mut client = guest(CLIENT).file("sequences", &script).variable("ADDRESSES", addresses).memory_mb(768);
+    match plan.kernel.as_str() {
+        "6.1" => {}
+        "6.12" => client = client.kernel(Kernel::V6_12),
+        other => bail!("the script asks for the kernel {other}: expected 6.1 or 6.12"),
+    }
+    let mut client = client.processor(processor + 1).limit(RUN_TIMEOUT).boot(&net)?;
+    client.wait_for("MARK prepared")?;
+
+    let mut nodes = Nodes::new(&net, &binary, dir.path());
+    let result = nodes.start(&plan.standalone, &plan.cluster).and_then(|()| conduct(client, &mut nodes));
+    if let Some(logs) = logs.filter(|_| !result.as_ref().is_ok_and(|report| !report.has_differences)) {
+        nodes.save_logs(logs)?;
+    }
+    result
+}
+
+/// Lets the client guest work, and returns its report.
+fn conduct(mut client: Guest<'_>, nodes: &mut Nodes<'_>) -> Result<Report> {
+    client.signal("serving")?;
+    let started = Instant::now();
+    while !client.has_ended() && started.elapsed() < RUN_TIMEOUT {
+        ensure!(!INTERRUPTED.load(Ordering::Relaxed), "interrupted");
+        nodes.check_running()?;
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    let outcome = client.wait()?;
+    match (outcome.status, outcome.output.split_once("MARK report\n")) {
+        (0 | DIFFERENT, Some((_, text))) => Ok(Report { has_differences: outcome.status != 0, text: text.to_owned() }),
+        (status, _) => bail!("the client guest ended with status {status}:\n{}", outcome.output),
+    }
+}
+
+/// Puts the Python files and the script, as `sequences`, into `dir`. Returns the script.
+fn write_script(work: &Work, dir: &Path) -> Result<String> {
+    for (name, text) in SOURCES {
+        fs::write(dir.join(name), text)?;
+    }
+    let script = match work {
+        Work::Seed(seed) => python(dir, &["generate", &seed.to_string()])?,
+        Work::Script(script) => script.clone(),
+        Work::Variants(script) => {
+            fs::write(dir.join("original"), script)?;
+            python(dir, &["shrink", "original"])?
+        }
+    };
+    fs::write(dir.join("sequences"), &script)?;
+    Ok(script)
+}
+
+fn python(dir: &Path, arguments: &[&str]) -> Result<String> {
+    lab::run(Command::new("python3").current_dir(dir).args(["-B", "main.py"]).args(arguments))
+}
+
+fn guest(script: &str) -> KernelClient {
+    SOURCES.iter().fold(KernelClient::new(script), |guest, (name, text)| guest.file(name, text))
+}

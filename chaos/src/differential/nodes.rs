@@ -1,0 +1,138 @@
+//! The nodes of a differential run: a standalone node and a cluster of three, side by side in front of one filer.
+
+use std::{
+    fs::{self, File},
+    net::{Ipv4Addr, SocketAddr},
+    path::Path,
+    process::{Child, Stdio},
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, Result, bail, ensure};
+
+use crate::lab::{
+    in_namespace,
+    namespace::{Bridge, Namespace},
+    net::{BRIDGE, Net},
+};
+
+/// The last bytes of the nodes' addresses, outside the range that [`Net`] gives to guests.
+const STANDALONE: u8 = 2;
+const CLUSTER: [u8; 3] = [3, 4, 5];
+const ADMIN_PORT: u16 = 9049;
+const CONTROL_PORT: u16 = 2051;
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The standalone node's address, followed by the cluster's.
+pub(super) fn addresses() -> Vec<String> {
+    [STANDALONE].into_iter().chain(CLUSTER).map(|host| address(host).to_string()).collect()
+}
+
+fn address(host: u8) -> Ipv4Addr {
+    Ipv4Addr::new(10, 71, 0, host)
+}
+
+/// A process on its own emulated host. It is killed on drop.
+struct Node {
+    child: Child,
+    host: u8,
+    _namespace: Namespace,
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+pub(super) struct Nodes<'run> {
+    net: &'run Net,
+    binary: &'run Path,
+    /// Holds the nodes' state and logs.
+    dir: &'run Path,
+    running: Vec<Node>,
+}
+
+impl<'run> Nodes<'run> {
+    pub(super) fn new(net: &'run Net, binary: &'run Path, dir: &'run Path) -> Self {
+        Self { net, binary, dir, running: Vec::new() }
+    }
+
+    /// Starts the nodes that have exports, and waits until all serve and the cluster's ring is complete.
+    pub(super) fn start(&mut self, standalone: &[String], cluster: &[String]) -> Result<()> {
+        if !standalone.is_empty() {
+            self.spawn(STANDALONE, standalone, &[])?;
+        }
+        if !cluster.is_empty() {
+            let token = self.dir.join("token");
+            fs::write(&token, "a token for the laboratory\n")?;
+            let seeds = CLUSTER.map(|host| format!("{}:{CONTROL_PORT}", address(host))).join(",");
+            for host in CLUSTER {
+                let arguments = [
+                    "--cluster=differential".to_owned(),
+                    format!("--bootstrap-expect={}", CLUSTER.len()),
+                    format!("--join={seeds}"),
+                    format!("--token-file={}", token.display()),
+                    format!("--control={}:{CONTROL_PORT}", address(host)),
+                    format!("--peer={}:2050", address(host)),
+                ];
+                self.spawn(host, cluster, &arguments)?;
+            }
+        }
+        let started = Instant::now();
+        while !self.running.iter().all(|node| self.is_ready(node.host)) {
+            self.check_running()?;
+            ensure!(started.elapsed() < START_TIMEOUT, "the nodes were not ready within {START_TIMEOUT:?}");
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    /// Fails if a node has exited.
+    pub(super) fn check_running(&mut self) -> Result<()> {
+        for node in &mut self.running {
+            if let Some(status) = node.child.try_wait()? {
+                let log = fs::read_to_string(self.dir.join(log_name(node.host))).unwrap_or_default();
+                bail!("the node at {} exited with {status}; its log:\n{log}", address(node.host));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn save_logs(&self, target: &Path) -> Result<()> {
+        fs::create_dir_all(target).with_context(|| target.display().to_string())?;
+        for node in &self.running {
+            fs::copy(self.dir.join(log_name(node.host)), target.join(log_name(node.host)))?;
+        }
+        Ok(())
+    }
+
+    fn spawn(&mut self, host: u8, exports: &[String], arguments: &[String]) -> Result<()> {
+        let bridge = Bridge { namespace: self.net.name(), name: BRIDGE, gateway: self.net.server_address() };
+        let namespace = Namespace::create(bridge, address(host))?;
+        let mut command = in_namespace(namespace.name(), self.binary);
+        command.args(["serve", "--ram-cache=256MiB", "--cache-size=512MiB"]).args(arguments);
+        command.arg(format!("--listen={}:2049", address(host))).arg(format!("--admin={}:{ADMIN_PORT}", address(host)));
+        command.arg("--data-dir").arg(self.dir.join(format!("data-{host}")));
+        command.arg("--cache").arg(self.dir.join(format!("cache-{host}")));
+        command.args(exports.iter().map(|export| format!("--export={export}")));
+        let log = File::create(self.dir.join(log_name(host)))?;
+        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        let child = command.spawn().with_context(|| format!("starting {command:?}"))?;
+        self.running.push(Node { child, host, _namespace: namespace });
+        Ok(())
+    }
+
+    fn is_ready(&self, host: u8) -> bool {
+        let admin = SocketAddr::from((address(host), ADMIN_PORT));
+        let whole_ring = format!("\"ring_members\":{}", CLUSTER.len());
+        self.net.get(admin, "/healthz").is_ok()
+            && (host == STANDALONE || self.net.get(admin, "/status").is_ok_and(|status| status.contains(&whole_ring)))
+    }
+}
+
+fn log_name(host: u8) -> String {
+    format!("node-{host}.log")
+}

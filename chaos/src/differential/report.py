@@ -1,0 +1,42 @@
+"""The text of a run's result: what was compared, what differed, and the scripts that repeat it."""
+
+from collections import Counter
+
+from executor import Failure
+from script import Script
+
+MAX_DIFFERENCES = 4
+# What a generated script must have compared to count as passed.
+REQUIRED = ("exact facts", "facts within a timeout", "mutations", "out-of-band changes", "final trees")
+
+
+def describe(script: Script, failures: list[Failure], counts: Counter[str]) -> str:
+    """Lists the failures with the shortest script first, and ends with a line of counts."""
+    shortest_first = sorted(failures, key=lambda failure: failure.index)
+    compared = ", ".join(f"{count} {kind}" for kind, count in sorted(counts.items()))
+    summary = f"{len(failures)} of {len(script.sequences)} sequences differ; {compared}"
+    return "\n".join([*(_describe_failure(script.kernel, failure) for failure in shortest_first), summary])
+
+
+def missing_coverage(script: Script, counts: Counter[str]) -> list[str]:
+    """Returns what the run should have compared and did not. A single sequence owes only its final trees."""
+    required = REQUIRED if len(script.volumes) > 1 else ("final trees",)
+    return [kind for kind in required if not counts[kind]]
+
+
+def _describe_failure(kernel: str, failure: Failure) -> str:
+    sequence = failure.sequence
+    is_final = failure.index == len(sequence.steps)
+    place = "the final trees at the filer" if is_final else f"`{' '.join(str(sequence.steps[failure.index]).split())}`"
+    lines = [f"DIFFERENCE in sequence {sequence.number} of volume {sequence.volume.name}, in {place}"]
+    if failure.pending:
+        lines.append(f"  changes not yet due: {', '.join(f'{age:.1f} s old' for age in failure.pending)}")
+    for difference in failure.differences[:MAX_DIFFERENCES]:
+        lines.append(f"  {ascii(difference.key)[1:-1]}")
+        lines.append(f"    Forebay: {difference.seen}")
+        lines.append(f"    direct:  {difference.allowed[0]}")
+        lines.extend(f"    earlier: {value}" for value in difference.allowed[1:])
+    if len(failure.differences) > MAX_DIFFERENCES:
+        lines.append(f"  and {len(failure.differences) - MAX_DIFFERENCES} more")
+    repeat = Script(kernel, (sequence.until(failure.index),))
+    return "\n".join([*lines, f"forebay-chaos differential --script /dev/stdin <<'END'\n{repeat}END\n"])

@@ -1,0 +1,127 @@
+"""Sequences of steps, and the text in which they are generated, printed and repeated. docs/chaos.md describes it."""
+
+from dataclasses import dataclass, fields, replace
+from typing import Any
+from urllib.parse import quote_from_bytes, unquote_to_bytes
+
+from settings import Volume
+
+FILER = "filer"
+# The actor of a step that only waits.
+NOBODY = "-"
+OWNER, TEAM_MEMBER, STRANGER = 1000, 1001, 1002
+TEAM = 3001
+GROUPS = {0: 0, OWNER: OWNER, TEAM_MEMBER: TEAM, STRANGER: STRANGER}
+VERSIONS = ("4.2", "4.1", "3")
+PROBES = tuple("read head tail stat access getfattr getfacl nfs4_getfacl ls ls-lR cp cp-r rsync tar".split())
+_CLIENT_VERBS = (*PROBES, "sh", "refused", "hold", "resume", "lock", "close", "knock")
+_VERBS: dict[str, tuple[str, ...]] = {
+    FILER: ("rewrite", "create", "publish", "volume", "access-change"),
+    NOBODY: ("age", "settle"),
+    **{f"{age}-{version}": _CLIENT_VERBS for age in ("old", "new") for version in VERSIONS},
+}
+
+
+@dataclass(frozen=True)
+class Step:
+    """One action, which is carried out on both trees."""
+
+    phase: int
+    # `FILER`, `NOBODY`, or a client such as `old-4.2` or `new-3`.
+    actor: str
+    user: int
+    verb: str
+    argument: str = ""
+
+    @property
+    def version(self) -> str:
+        """The client's NFS version."""
+        return self.actor.partition("-")[2]
+
+    @property
+    def is_by_new_client(self) -> bool:
+        return self.actor.startswith("new-")
+
+    def __str__(self) -> str:
+        return f"{self.phase:2} {self.actor:7} {self.user:4} {self.verb} {self.argument}".rstrip()
+
+
+@dataclass(frozen=True)
+class Sequence:
+    """Steps in a directory of their own, which no other sequence affects."""
+
+    number: int
+    volume: Volume
+    # The file name that `$F` stands for. `$G` is the same name in the other case.
+    name: bytes
+    steps: tuple[Step, ...]
+
+    def until(self, index: int) -> "Sequence":
+        """Returns the sequence without the steps after the one at `index`."""
+        return replace(self, steps=self.steps[: index + 1])
+
+
+@dataclass(frozen=True)
+class Script:
+    """Everything that one run does."""
+
+    kernel: str
+    sequences: tuple[Sequence, ...]
+
+    @property
+    def volumes(self) -> list[Volume]:
+        return list(dict.fromkeys(sequence.volume for sequence in self.sequences))
+
+    def __str__(self) -> str:
+        lines = [f"kernel {self.kernel}", *map(_format_volume, self.volumes)]
+        for sequence in self.sequences:
+            lines.append(f"sequence {sequence.number} {sequence.volume.name} {quote_from_bytes(sequence.name)}")
+            lines.extend(map(str, sequence.steps))
+        return "\n".join(lines) + "\n"
+
+
+def parse(text: str) -> Script:
+    """Reads what `str` makes of a script. Raises `ValueError` for any other text."""
+    kernel = "6.1"
+    volumes: dict[str, Volume] = {}
+    sequences: list[Sequence] = []
+    for line in text.splitlines():
+        try:
+            match line.split():
+                case []:
+                    pass
+                case ["kernel", version]:
+                    kernel = version
+                case ["volume", name, *settings]:
+                    volumes[name] = _parse_volume(name, settings)
+                case ["sequence", number, volume, name]:
+                    sequences.append(Sequence(int(number), volumes[volume], unquote_to_bytes(name), ()))
+                case _:
+                    phase, actor, user, *action = line.split(maxsplit=4)
+                    step = Step(int(phase), actor, int(user), *action)
+                    if step.verb not in _VERBS[actor] or step.user not in GROUPS:
+                        raise ValueError("unknown verb or user")
+                    if any(earlier.phase > step.phase for earlier in sequences[-1].steps[-1:]):
+                        raise ValueError("phases out of order")
+                    sequences[-1] = replace(sequences[-1], steps=(*sequences[-1].steps, step))
+        except (LookupError, TypeError, ValueError) as error:
+            raise ValueError(f"cannot read the line {line!r} of the script") from error
+    if not sequences:
+        raise ValueError("the script has no sequence")
+    return Script(kernel, tuple(sequences))
+
+
+def _format_volume(volume: Volume) -> str:
+    values = [(field, getattr(volume, field.name)) for field in fields(volume)[1:]]
+    settings = [f"{field.name}={value}" for field, value in values if value != field.default]
+    return " ".join(["volume", volume.name, *settings])
+
+
+def _parse_volume(name: str, settings: list[str]) -> Volume:
+    defaults = Volume(name)
+    values: dict[str, Any] = {}
+    for setting in settings:
+        key, value = setting.split("=")
+        kind = type(vars(defaults)[key])
+        values[key] = value == "True" if kind is bool else kind(value)
+    return Volume(name, **values)

@@ -1,0 +1,34 @@
+"""Checks that seeds are repeatable, and that a printed script is the one that ran."""
+
+import unittest
+
+import shrink
+from generator import generate
+from script import Script, parse
+from settings import Volume
+
+
+class ScriptTest(unittest.TestCase):
+    def test_seed_determines_a_script_that_survives_printing(self) -> None:
+        for seed in range(1, 31):
+            script = generate(seed)
+            self.assertEqual(script, generate(seed))
+            self.assertEqual(script, parse(str(script)))
+            self.assertLessEqual({Volume("default1"), Volume("default3", nodes=3)}, set(script.volumes))
+            for sequence in script.sequences:
+                phases = [step.phase for step in sequence.steps]
+                self.assertEqual(phases, sorted(phases))
+
+    def test_variants_keep_the_first_tree_and_the_last_step(self) -> None:
+        original = generate(1).sequences[0]
+        variants = shrink.variants(Script("6.1", (original,))).sequences
+        self.assertLess(min(len(variant.steps) for variant in variants), len(original.steps))
+        for variant in variants:
+            self.assertEqual((variant.steps[0], variant.steps[-1]), (original.steps[0], original.steps[-1]))
+
+    def test_malformed_script_is_refused(self) -> None:
+        start = "volume v\nsequence 0 v f\n"
+        steps = ("1 old-4.2 1000 raed $F", "1 someone 1000 read $F", "1 old-3 7 read $F", "1 filer 1000 read $F")
+        for text in ("", "volume v colour=red", "sequence 0 unknown f", *(start + step for step in steps)):
+            self.assertRaises(ValueError, parse, text)
+        self.assertRaises(ValueError, parse, start + "2 old-3 1000 read $F\n1 old-3 1000 read $F")

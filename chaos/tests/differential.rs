@@ -1,0 +1,24 @@
+//! One seed of the differential test. `docs/chaos.md` says how to run more. `FOREBAY_CHAOS_SEED` sets the seed.
+
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use forebay_chaos::{
+    differential::{Work, run},
+    lab,
+};
+
+#[test]
+fn oracle_finds_planted_faults_and_scripts_repeat() -> Result<()> {
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/src/differential");
+    lab::run(Command::new("python3").current_dir(directory).args(["-B", "-m", "unittest"])).map(drop)
+}
+
+#[test]
+fn applications_see_what_a_direct_mount_shows() -> Result<()> {
+    let seed = std::env::var("FOREBAY_CHAOS_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(1);
+    let report = run(&Work::Seed(seed), None, None)?;
+    ensure!(!report.has_differences, "seed {seed}:\n{}", report.text);
+    print!("seed {seed}: {}", report.text);
+    Ok(())
+}
