@@ -192,6 +192,16 @@ pub enum Command {
     },
     /// Offers, assigns or claims floating addresses.
     ChangeAddresses(super::addresses::AddressChange),
+    /// As [`Locking::Lock`] at `home`. The lock also conflicts with those under the other keys that have this identity.
+    LockFile {
+        home: Home,
+        file: FileKey,
+        identity: FileKey,
+        lock: ByteRangeLock,
+        waits: bool,
+    },
+    /// Gives identities to keys that were locked without one. Each pair is a key and its identity.
+    IdentifyLocks(Vec<(FileKey, FileKey)>),
 }
 
 /// A lock or share reservation operation for [`Command::AtHome`]. The equivalent plain [`Command`]s are not fenced.
@@ -272,6 +282,7 @@ impl Command {
             Self::SpendBudget(_) => Some(Feature::ClusterBudget),
             Self::ChangeAddresses(_) => Some(Feature::FloatingAddresses),
             Self::ChangeJob { .. } => Some(Feature::CacheJobs),
+            Self::LockFile { .. } | Self::IdentifyLocks(_) => Some(Feature::FileIdentities),
             _ => None,
         }
     }

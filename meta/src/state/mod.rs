@@ -34,7 +34,8 @@ pub use command::{Command, DecodeError, FORGET_MAX, Locking, Reply};
 pub use fsids::{FSIDS_MAX, FsidKey, Fsids};
 pub use jobs::{JOBS_MAX, JobChange, JobRecord};
 pub use locks::{
-    ALL_MAX, ByteRangeLock, CLIENT_MAX, FileKey, FileLocks, LockRefused, Locks, Piece, Pieces, Range, Share, StateOwner,
+    ALL_MAX, ByteRangeLock, CLIENT_MAX, FileKey, FileLocks, LockRefused, Locks, Piece, Pieces, Range, Share,
+    StateOwner, file_identity, matching_identities,
 };
 pub use nodes::{NODE_LEASE_MS, NODES_MAX, NodeDescription, NodeId, NodeRecord, NodeState, Nodes, RingRecord};
 pub use restore::{
@@ -211,6 +212,16 @@ impl State {
                     Some(record) if is_elsewhere(record) => Reply::Absent,
                     _ => self.apply_locking(locking, changes),
                 }
+            }
+            Command::LockFile { home, file, identity, lock, waits } => {
+                if self.clients.client(lock.owner.clientid).is_none_or(|record| record.home != *home) {
+                    return Reply::Absent;
+                }
+                granted(self.locks.lock_file((*file, *identity), lock, *waits, self.now_ms, changes))
+            }
+            Command::IdentifyLocks(pairs) => {
+                pairs.iter().for_each(|(file, identity)| self.locks.identify(*file, *identity, changes));
+                Reply::Done
             }
             Command::Lock { file, lock, waits } => self.lock(*file, lock, *waits, changes),
             Command::Unlock { file, owner, range } => {

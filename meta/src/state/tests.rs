@@ -427,6 +427,14 @@ fn every_command() -> Vec<Command> {
         )),
         Command::ChangeAddresses(AddressChange::Assign(vec![([10, 0, 0, 1].into(), Some(NODE))])),
         Command::ChangeAddresses(AddressChange::Claim([10, 0, 0, 1].into(), NODE)),
+        Command::LockFile {
+            home: home(1, 4),
+            file,
+            identity: FileKey { fsid: 8, fileid: 9 },
+            lock: lock(5, true),
+            waits: true,
+        },
+        Command::IdentifyLocks(vec![(file, FileKey { fsid: 8, fileid: 9 })]),
     ]
 }
 
@@ -457,6 +465,10 @@ fn malformed_commands_are_rejected() {
         }
         assert!(Command::decode(&[bytes, vec![0]].concat()).is_err(), "{command:?} with a byte more");
     }
+}
+
+fn identity(file: FileKey) -> FileKey {
+    FileKey { fileid: file.fileid << 1, ..file }
 }
 
 fn any_command() -> impl Strategy<Value = Command> {
@@ -510,6 +522,13 @@ fn any_command() -> impl Strategy<Value = Command> {
             };
             Command::AtHome { home, locking }
         }),
+        Just(Command::Finalize { version: 3, checked: Vec::new() }),
+        // A key always has the same identity, which it shares with no other: merging could reveal conflicts.
+        (homes(), file(), clientid(), range()).prop_map(|(home, file, id, range)| {
+            let lock = ByteRangeLock { range, exclusive: true, owner: owner(id) };
+            Command::LockFile { home, file, identity: identity(file), lock, waits: true }
+        }),
+        file().prop_map(|file| Command::IdentifyLocks(vec![(file, identity(file))])),
         "[a-c]".prop_map(|path| Command::Pin { export: "/e".into(), path: path.as_bytes().into() }),
         "[a-c]".prop_map(|path| Command::Unpin { export: "/e".into(), path: path.as_bytes().into() }),
         "[a-c]".prop_map(|name| Command::PutSecret { name, secret: Bytes(vec![1]) }),

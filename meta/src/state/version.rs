@@ -8,7 +8,7 @@
 /// The version of a cluster that was never finalised.
 pub const FIRST_VERSION: u32 = 1;
 /// The highest version that this program supports.
-pub const LATEST_VERSION: u32 = 2;
+pub const LATEST_VERSION: u32 = 3;
 
 /// The key in [`Table::Facts`](super::Table::Facts). It is absent at version 1.
 pub(super) const VERSION: &[u8] = b"version";
@@ -37,6 +37,10 @@ pub enum Feature {
     CacheJobs,
     /// Nodes share a pool of client-facing addresses.
     FloatingAddresses,
+    /// Byte-range locks conflict under all filehandles of a file.
+    FileIdentities,
+    /// Access options for each client network, and the option `follow_clients`.
+    ClientRules,
 }
 
 impl Feature {
@@ -53,6 +57,7 @@ impl Feature {
             | Self::SharedSessions
             | Self::CacheJobs
             | Self::FloatingAddresses => 2,
+            Self::FileIdentities | Self::ClientRules => 3,
         }
     }
 }

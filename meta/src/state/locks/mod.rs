@@ -10,6 +10,7 @@
 //!   or is removed.
 
 mod file;
+mod identities;
 mod ranges;
 mod rows;
 #[cfg(test)]
@@ -20,6 +21,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub use file::FileLocks;
 use file::{Requester, ShareMode, Waiter};
 pub use forebay_proto::cluster::FileKey;
+use identities::Identities;
+pub use identities::{file_identity, matching_identities};
 use ranges::Difference;
 pub use ranges::{Piece, Pieces, Range};
 use rows::{Key, Kind};
@@ -85,6 +88,7 @@ struct Client {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Locks {
     files: BTreeMap<FileKey, FileLocks>,
+    identities: Identities,
     clients: BTreeMap<u64, Client>,
     entries: usize,
     /// The former client IDs of each client that may reclaim, oldest first: the most recent one, and older ones that
@@ -114,7 +118,52 @@ impl Locks {
 
     /// Returns another lock-owner's lock that conflicts with `lock`.
     pub fn conflict(&self, file: FileKey, lock: &ByteRangeLock) -> Option<ByteRangeLock> {
-        self.file(file)?.conflict(self.requester(&lock.owner), lock.range, lock.exclusive)
+        self.conflict_in_file(file, self.identity(file), lock)
+    }
+
+    /// As [`Locks::conflict`], under `file` and all other keys that have this identity.
+    pub fn conflict_in_file(
+        &self,
+        file: FileKey,
+        identity: Option<FileKey>,
+        lock: &ByteRangeLock,
+    ) -> Option<ByteRangeLock> {
+        let aliases =
+            identity.into_iter().flat_map(|identity| self.identities.keys(identity)).filter(|key| *key != file);
+        let mut all = [file].into_iter().chain(aliases).filter_map(|key| self.file(key));
+        all.find_map(|locks| locks.conflict(self.requester(&lock.owner), lock.range, lock.exclusive))
+    }
+
+    /// The identity of the file that a key with lock state stands for, if it is known.
+    pub fn identity(&self, file: FileKey) -> Option<FileKey> {
+        self.identities.of(file)
+    }
+
+    pub(super) fn identify(&mut self, file: FileKey, identity: FileKey, changes: &mut Changes) {
+        if self.files.contains_key(&file) {
+            self.identities.set(file, identity, changes);
+        }
+    }
+
+    /// As [`Locks::lock`], for a key and its identity.
+    pub(super) fn lock_file(
+        &mut self,
+        (file, identity): (FileKey, FileKey),
+        lock: &ByteRangeLock,
+        waits: bool,
+        now_ms: u64,
+        changes: &mut Changes,
+    ) -> Result<(), LockRefused> {
+        self.identities.set(file, identity, changes);
+        let outcome = self.lock(file, lock, waits, now_ms, changes);
+        self.drop_unused_identity(file, changes);
+        outcome
+    }
+
+    fn drop_unused_identity(&mut self, file: FileKey, changes: &mut Changes) {
+        if !self.files.contains_key(&file) {
+            self.identities.remove(file, changes);
+        }
     }
 
     /// Returns another open-owner's share reservation that conflicts with `share`.
@@ -176,11 +225,11 @@ impl Locks {
             return Err(LockRefused::Limit);
         }
         let (former_ids, capacity) = (self.former_ids(owner.clientid).to_vec(), self.check_limits(owner.clientid));
-        let requester = Requester { owner, former_ids: &former_ids };
+        let (requester, conflict) = (Requester { owner, former_ids: &former_ids }, self.conflict(file, lock));
         let locks = self.files.entry(file).or_default();
         let mut edit = Edit { file, locks, changes, counts: Vec::new() };
         let earlier_waiter = || waits.then(|| edit.locks.earlier_waiter(requester, range, exclusive, now_ms)).flatten();
-        let outcome = match edit.locks.conflict(requester, range, exclusive).or_else(earlier_waiter) {
+        let outcome = match conflict.or_else(earlier_waiter) {
             Some(held) => {
                 if waits {
                     edit.enqueue(owner, range, exclusive, now_ms, capacity.is_ok());
@@ -197,6 +246,7 @@ impl Locks {
         };
         let counts = edit.counts;
         self.update_counts(file, counts);
+        self.drop_unused_identity(file, changes);
         outcome
     }
 
@@ -304,6 +354,7 @@ impl Locks {
         step(&mut edit);
         let counts = edit.counts;
         self.update_counts(file, counts);
+        self.drop_unused_identity(file, changes);
     }
 
     /// Updates the entry counts and the per-client file index after an edit, and drops empty records.
@@ -340,6 +391,7 @@ impl Locks {
                 changes.put(Table::Locks, Key::encode(file, Kind::Waiter, 0, owner), waiter);
             }
         }
+        self.identities.rows(changes);
         for (&clientid, former_ids) in &self.inherited {
             changes.put(Table::Inherited, number_key(clientid), former_ids);
         }
@@ -352,6 +404,11 @@ impl Locks {
         let clientid = owner.clientid;
         let locks = self.files.entry(file).or_default();
         match kind {
+            // The row comes after the file's other rows, of which there is at least one.
+            Kind::Identity => {
+                self.identities.load(file, decode_row(Table::Locks, value)?);
+                return Ok(());
+            }
             Kind::Piece => {
                 let piece: Piece = decode_row(Table::Locks, value)?;
                 locks.ranges.entry(owner).or_default().load(first, piece);

@@ -14,6 +14,8 @@ pub(super) enum Kind {
     Piece = 0,
     Share = 1,
     Waiter = 2,
+    /// The file's identity. The client ID is 0 and the name is empty.
+    Identity = 3,
 }
 
 /// A decoded row key.
@@ -46,6 +48,7 @@ impl Key {
             0 => Kind::Piece,
             1 => Kind::Share,
             2 => Kind::Waiter,
+            3 => Kind::Identity,
             _ => return None,
         };
         let file = FileKey { fsid: u32::from_be_bytes(*fsid), fileid: u64::from_be_bytes(*fileid) };

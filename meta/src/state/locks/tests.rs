@@ -182,3 +182,33 @@ fn expired_waiter_stays_queued_until_another_arrives() {
     locks.release_client(1, &mut Changes::default());
     assert_eq!(locks, Locks::default());
 }
+
+#[test]
+fn locks_conflict_under_all_keys_of_an_identity_and_leave_no_rows() {
+    let (mut locks, changes) = (Locks::default(), &mut Changes::default());
+    let [alias, unrelated, identity] = [2, 3, 9].map(|fsid| FileKey { fsid, ..FILE });
+    let (held, wanted) = (range_lock(1, 0, 9, true), range_lock(2, 9, 20, false));
+    assert!(locks.lock(FILE, &held, false, 0, changes).is_ok());
+    assert_eq!(locks.conflict_in_file(alias, Some(identity), &wanted), None, "the lock has no identity yet");
+    locks.identify(FILE, identity, changes);
+    assert_eq!(locks.lock_file((alias, identity), &wanted, false, 0, changes), Err(LockRefused::Held(held.clone())));
+    assert_eq!(locks.identity(alias), None, "a refused lock leaves nothing");
+    assert!(locks.lock_file((unrelated, unrelated), &wanted, false, 0, changes).is_ok());
+    assert!(locks.lock_file((alias, identity), &range_lock(2, 10, 20, true), false, 0, changes).is_ok());
+    assert!(locks.lock(FILE, &range_lock(1, 20, 20, false), false, 0, changes).is_err(), "a plain command too");
+
+    locks.unlock(FILE, &owner(1), held.range, changes);
+    assert!(locks.lock_file((alias, identity), &wanted, false, 0, changes).is_ok());
+    locks.release_client(2, changes);
+    assert_eq!(locks, Locks::default());
+}
+
+#[test]
+fn identities_match_unless_both_are_uncertain() {
+    for (one, other) in [(false, false), (false, true), (true, false), (true, true)] {
+        let (mut locks, changes, alias) = (Locks::default(), &mut Changes::default(), FileKey { fsid: 2, ..FILE });
+        locks.lock_file((FILE, file_identity(77, one)), &range_lock(1, 0, 9, true), false, 0, changes).unwrap();
+        let second = locks.lock_file((alias, file_identity(77, other)), &range_lock(2, 0, 9, true), false, 0, changes);
+        assert_eq!(second.is_err(), one || other, "{one} and {other}");
+    }
+}
