@@ -4,9 +4,11 @@
 //! namespace, then its clients' state is released, and then its source is closed. An export that cannot be served here
 //! does not affect the others.
 
+mod client_lists;
 mod discovery;
 mod referrals;
 pub(crate) mod scan;
+pub(crate) mod sources;
 pub(crate) mod table;
 
 use std::{
@@ -243,7 +245,33 @@ impl Exports {
 
     /// Replaces the configured exports of a standalone node.
     pub(crate) fn set_configured(&self, configured: &[ExportConfig]) {
-        *self.configured.lock() = Arc::new(rows_of(configured));
+        let mut configured = configured.to_vec();
+        configured.iter_mut().for_each(|export| self.keep_spelling(export));
+        *self.configured.lock() = Arc::new(rows_of(&configured));
+    }
+
+    /// Gives an export the spelling of its source that is in use, or was before. Another would make it another export.
+    pub(crate) fn keep_spelling(&self, export: &mut ExportConfig) {
+        let rows = self.applied_rows();
+        let is_same = |(key, record): &(&String, &ExportRecord)| {
+            let name = if export.is_rule() {
+                key.strip_prefix(&record.source).and_then(|rest| rest.strip_prefix(' '))
+            } else {
+                Some(key.as_str())
+            };
+            name == Some(&export.name) && SourceConfig::is_same(&record.source, &export.url)
+        };
+        match rows.iter().find(is_same) {
+            Some((_, record)) => export.url.clone_from(&record.source),
+            None => self.metadata.read(|state| sources::keep_spelling(export, state)),
+        }
+    }
+
+    /// The warnings for the discovery rules that admit every client.
+    pub(crate) fn open_rules(&self) -> Vec<String> {
+        let rows = self.applied_rows();
+        let rules = rows.iter().filter(|(key, _)| table::is_rule(key));
+        rules.filter_map(|(key, record)| ExportConfig::of_record(key, record).ok()?.open_rule_warning()).collect()
     }
 
     /// Applies pending changes of the export table.
@@ -255,6 +283,13 @@ impl Exports {
             let Some(record) = table::effective(&rows, name) else { continue };
             let current = before.get(name).filter(|current| current.record.source == record.source);
             now.insert(name.clone(), self.activate(name, (record, table::origin(stored).is_some()), current));
+        }
+        let is_writable = |name: &&str| now[*name].outcome.as_ref().is_ok_and(|export| !export.options.read_only);
+        let pairs = sources::overlapping(now.iter().map(|(name, it)| (name.as_str(), it.record.source.as_str())));
+        let overlapping: std::collections::BTreeSet<_> =
+            pairs.into_iter().filter(|pair| pair.iter().any(is_writable)).flatten().collect();
+        for source in self.network.sources() {
+            source.cached.set_overlapping(overlapping.contains(source.export.as_str()));
         }
         let is_served = |name: &str, export: &Export| {
             now.get(name).is_some_and(|now| now.outcome.as_ref().is_ok_and(|other| other.id() == export.id()))
@@ -330,7 +365,7 @@ impl Exports {
             Ok(config) => {
                 self.network.reconfigure(&config);
                 tracing::info!(%name, options = record.options.join(","), "export options changed");
-                Ok(Arc::new(export.with_options(config.options)))
+                Ok(Arc::new(export.with_options(config.options.clone()).with_client_rules(config.client_rules())))
             }
             Err(error) => {
                 tracing::error!(%name, %error, "cannot parse the export's new options; keeping the previous ones");
@@ -462,5 +497,6 @@ fn open_as(config: &ExportConfig, network: &RemoteSources, is_derived: bool) -> 
             Source::Cached(source.cached.clone())
         }
     };
-    Ok(Export::new(config.name.clone(), config.url.clone(), config.options.clone(), source))
+    Ok(Export::new(config.name.clone(), config.url.clone(), config.options.clone(), source)
+        .with_client_rules(config.client_rules()))
 }

@@ -100,12 +100,15 @@ pub(crate) async fn start_with(
 /// Starts everything above the metadata store. After an error the caller closes the store and the membership.
 async fn start_on(
     (metadata, cluster): (MetadataStore, Option<Arc<Cluster>>),
-    (config, interop): (Config, &Interop),
+    (mut config, interop): (Config, &Interop),
     listeners: Listeners,
     metrics: PrometheusHandle,
     fleet: Option<Fleet>,
 ) -> anyhow::Result<Node> {
     let identity = metadata.read(|state| state.identity.clone()).context("the data directory has no identity")?;
+    metadata.read(|state| {
+        config.exports.iter_mut().for_each(|export| crate::exports::sources::keep_spelling(export, state))
+    });
     let network = storage::open((&config, interop), &identity, cluster.as_deref()).await?;
     let (server, exports) = match &cluster {
         None => {

@@ -257,7 +257,7 @@ async fn snapshot_directories_are_walked_only_when_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn match_pattern_selects_files_and_symlinks_are_not_followed() {
+async fn match_pattern_selects_files_and_symlinks_are_followed_only_in_a_given_path() {
     let node = Node::new().await;
     for name in ["a.bin", "a.txt", "d/b.bin", "d/e/c.bin", "d/e/c.txt"] {
         node.put(name, name);
@@ -272,6 +272,7 @@ async fn match_pattern_selects_files_and_symlinks_are_not_followed() {
         (Some("[a-c].t?t"), vec!["/data", "/data/d/e/"], 2),
         (Some("*.txt"), vec!["/data/a.bin"], 0),
         (None, vec!["/data/a.bin", "/data/d/./e"], 3),
+        (None, vec!["/data/d/up/a.bin"], 1),
         (None, vec!["/data"], 5),
     ] {
         let mut body = json!({ "paths": paths });
@@ -283,7 +284,6 @@ async fn match_pattern_selects_files_and_symlinks_are_not_followed() {
     }
     assert_eq!(node.totals("check", json!({ "paths": ["/data"] })).await.others, 2);
     for (path, message) in [
-        ("/data/d/up/a.bin", "/d/up is a symbolic link"),
         ("/data/d/out", "/d/out is a symbolic link"),
         ("/data/../data", "`..`"),
         ("/data/missing/x", "/missing: No such file"),
@@ -372,7 +372,7 @@ async fn check_reports_bytes_per_tier_without_reading_data() {
     assert_eq!(node.read_bytes(), read);
     node.upstream().take_calls();
     node.totals("check", json!({ "paths": ["/data/warm"] })).await;
-    assert_eq!(node.upstream().take_calls(), BTreeMap::new(), "cached metadata needs no source calls");
+    assert_eq!(node.upstream().take_calls(), BTreeMap::from([("lookup", 1), ("root", 1)]), "only the path is resolved");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -87,7 +87,8 @@ class _Author:
         self._random, self._volume = random, volume
         self._steps: list[Step] = []
         self._phase = 0
-        self._holds_files = random.random() < 0.3
+        # At an NFSv3 source, a node keeps only the open files of its own clients (docs/consistency.md).
+        self._holds_files = random.random() < 0.3 and (volume.source, volume.nodes) != (3, 3)
         # Link counts may differ if a file has a hidden name at an NFSv3 source, or is in two exports.
         may_link = not (self._holds_files and volume.source == 3) and not volume.has_alias
         self._subject = Subject(random, volume, kind, may_link)
@@ -284,4 +285,7 @@ class _Author:
         # NFSv3 does not say what a server reports for a time that is out of its range.
         if self._subject.has_nfs4_time and verb in ("stat", "ls-lR"):
             actor = actor.replace("-3", "-4.1")
+        # An NFSv3 client cannot remove a default ACL at an NFSv4 source (docs/acls.md), which `cp -a` would do.
+        if actor.endswith("-3") and self._volume.source == 4 and self._is_shared:
+            argument = argument.replace("cp -a ", "cp -r ")
         self._steps.append(Step(self._phase, actor, 0 if actor == NOBODY else user, verb, argument))

@@ -1,27 +1,26 @@
-//! What all parts of an export's cache share: the source, the settings, the counters and the cluster.
+//! What all parts of an export's cache share: the source, the settings, the counters and the ownership.
 
 use std::sync::{
     Arc,
     atomic::{AtomicBool, Ordering},
 };
 
-use forebay_coherence::coherence::Route;
-use forebay_meta::state::FileKey;
 use forebay_vfs::remote::RemoteSource;
 use parking_lot::RwLock;
 
-use crate::{CachedOptions, ClusterContext, Policy, counters::CachedCounters, ledger::Ledger, waits::Waits};
+use crate::{CachedOptions, Policy, counters::CachedCounters, ledger::Ledger, ownership::Ownership, waits::Waits};
 
 pub(crate) struct Context {
+    /// The source, with requests routed through file owners.
     pub(crate) remote: Arc<dyn RemoteSource>,
+    pub(crate) ownership: Box<dyn Ownership>,
     pub(crate) counters: CachedCounters,
     pub(crate) ledger: Arc<Ledger>,
     pub(crate) waits: Waits,
     /// The source speaks NFSv3. It has no COMPOUND, and its change attributes are timestamps.
     pub(crate) is_nfs3: bool,
     is_prefetching: AtomicBool,
-    /// `None` on a standalone node.
-    pub(crate) cluster: Option<ClusterContext>,
+
     /// Locked only to copy or replace the value.
     options: RwLock<CachedOptions>,
 }
@@ -30,7 +29,7 @@ impl Context {
     pub(crate) fn new(
         (export, url): (&str, &str),
         remote: Arc<dyn RemoteSource>,
-        cluster: Option<ClusterContext>,
+        ownership: Box<dyn Ownership>,
         options: CachedOptions,
     ) -> Self {
         Self {
@@ -40,7 +39,7 @@ impl Context {
             waits: Waits::new(export),
             is_nfs3: url.starts_with("nfs3://"),
             is_prefetching: AtomicBool::new(true),
-            cluster,
+            ownership,
             options: RwLock::new(options),
         }
     }
@@ -69,15 +68,5 @@ impl Context {
 
     pub(crate) fn options(&self) -> CachedOptions {
         *self.options.read()
-    }
-
-    /// Whether this node knows of a mutation of the object that is in flight in the cluster.
-    pub(crate) fn is_changing(&self, key: FileKey) -> bool {
-        self.cluster.as_ref().is_some_and(|cluster| cluster.coherence().is_changing(key))
-    }
-
-    /// Whether this node is the file owner or standalone, and so sees all mutations of the object.
-    pub(crate) fn is_owner(&self, key: FileKey) -> bool {
-        self.cluster.as_ref().is_none_or(|cluster| cluster.coherence().route(key) == Route::Mine)
     }
 }

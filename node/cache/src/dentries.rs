@@ -1,6 +1,7 @@
 //! The compact dentry cache of a directory, and the limit that all directories of a source share.
 //!
 //! Names are not stored. They are identified by 96 bits of a keyed hash, so clients cannot choose names that collide.
+//! The first 64 bits ignore case, so that all spellings of a name can be found.
 
 use std::{
     hash::{BuildHasher, Hasher, RandomState},
@@ -12,11 +13,15 @@ use std::{
 
 use hashbrown::{HashTable, hash_table::Entry};
 use siphasher::sip128::{Hasher128, SipHasher13};
+use smallvec::SmallVec;
 
 use super::{key::Key, listed_names::ListedNames};
 
 /// Approximate memory of one dentry: its slot in a table that is two thirds full.
 pub const DENTRY_BYTES: u64 = 40;
+
+/// Spellings of one name share a place in the table, so their number bounds the time of a lookup.
+const SPELLINGS_MAX: usize = 16;
 
 /// The dentry limit and the hash key that all directories of a source share.
 #[derive(Debug)]
@@ -39,10 +44,20 @@ impl DentryBudget {
     }
 
     fn digest(&self, name: &[u8]) -> Digest {
-        let mut hasher = self.hasher;
-        hasher.write(name);
-        let digest = hasher.finish128();
-        Digest([digest.h1 as u32, (digest.h1 >> 32) as u32, digest.h2 as u32])
+        let hash = |bytes| {
+            let mut hasher = self.hasher;
+            hasher.write(bytes);
+            hasher.finish128()
+        };
+        let exact = hash(name);
+        let lower: SmallVec<[u8; 64]>;
+        let folded = if name.iter().any(u8::is_ascii_uppercase) {
+            lower = name.iter().map(u8::to_ascii_lowercase).collect();
+            hash(&lower)
+        } else {
+            exact
+        };
+        Digest([folded.h1 as u32, (folded.h1 >> 32) as u32, exact.h2 as u32])
     }
 }
 
@@ -90,6 +105,10 @@ impl DentryCache {
     pub fn set(&mut self, name: &[u8], target: Option<u128>) -> bool {
         let target = target.map_or(Key::NONE, Key::from);
         let digest = self.budget.digest(name);
+        let is_spelling = |dentry: &&Dentry| dentry.digest.hash() == digest.hash();
+        if self.entries.iter_hash(digest.hash()).filter(is_spelling).count() >= SPELLINGS_MAX {
+            self.remove_cases(digest);
+        }
         match self.entries.entry(digest.hash(), |dentry| dentry.digest == digest, |dentry| dentry.digest.hash()) {
             Entry::Occupied(mut dentry) => dentry.get_mut().target = target,
             Entry::Vacant(slot) => {
@@ -108,6 +127,19 @@ impl DentryCache {
         if let Ok(dentry) = self.entries.find_entry(digest.hash(), |dentry| dentry.digest == digest) {
             dentry.remove();
             self.budget.left.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Removes every name that a source could take for this one. Sources fold other characters than ASCII by tables of
+    /// their own, so such a name removes all.
+    pub(crate) fn remove_spellings(&mut self, name: &[u8]) {
+        if name.is_ascii() { self.remove_cases(self.budget.digest(name)) } else { self.clear() }
+    }
+
+    fn remove_cases(&mut self, digest: Digest) {
+        while let Ok(dentry) = self.entries.find_entry(digest.hash(), |dentry| dentry.digest.hash() == digest.hash()) {
+            dentry.remove();
+            self.budget.grow(1);
         }
     }
 

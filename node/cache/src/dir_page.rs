@@ -10,6 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
+
 use forebay_coherence::CoherenceStamp;
 use forebay_vfs::SourceError;
 use parking_lot::Mutex;
@@ -86,10 +87,14 @@ pub struct ValidatedRange {
     pub until: Instant,
 }
 
-/// A value that stays the same as long as no cache entry can have been invalidated, in a cluster.
+/// A value that stays the same as long as no other node has invalidated anything here.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct OwnershipStamp(pub(crate) Option<CoherenceStamp>);
+
+/// A value that stays the same as long as no cache entry can have been invalidated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ValidationStamp {
-    pub coherence: CoherenceStamp,
+    pub(crate) ownership: OwnershipStamp,
     /// The mutation sequence number, which covers mutations through this node and of objects that it owns.
     pub mutation_seq: u64,
     /// The number of cache entries created so far.

@@ -11,7 +11,10 @@
 //!   when it becomes stable.
 
 use std::{
-    sync::Weak,
+    sync::{
+        Weak,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -21,9 +24,9 @@ use forebay_vfs::{Credentials, FileAttributes, FileKind, ObjectId, SourceFsid, S
 use parking_lot::{Mutex, MutexGuard};
 
 pub use self::access::{CoarseTime, digest};
-pub(crate) use self::marks::Needs;
 pub use self::request::{ReplyOrigin, RequestStamp};
-use self::{access::AccessEntries, marks::Marks};
+use self::{access::AccessEntries, marks::Marks, request::ShortAge};
+pub(crate) use self::{marks::Needs, names::Found, prefetched::ChunkOrigin};
 use super::{
     churn::Churn,
     dentries::DentryCache,
@@ -48,7 +51,7 @@ pub struct CachedFile {
     handle: Box<[u8]>,
     kind: FileKind,
     key: FileKey,
-    is_root: bool,
+    is_root: AtomicBool,
     pub(crate) marks: Marks,
     state: Mutex<FileState>,
 }
@@ -57,8 +60,12 @@ pub struct CachedFile {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
     Timeout,
-    /// Fresh enough for an OPEN.
+    /// Fresh enough for an OPEN that the cache can serve whole.
     Open,
+    /// No older than [`OPEN_VALIDITY`], whatever the policy.
+    Recent,
+    /// Requested since the operation began.
+    Now,
 }
 
 /// Attributes that may be returned to the call that requested them.
@@ -69,6 +76,8 @@ pub struct Validated {
     pub is_stable: bool,
     /// They have expired, and the source is unreachable.
     pub is_stale: bool,
+    /// The need for which they were requested.
+    pub(crate) need: Freshness,
 }
 
 /// The outcome of a mutation, for [`FileState::end_mutation`].
@@ -144,11 +153,13 @@ pub struct FileState {
     /// are not cached.
     pub epoch: u64,
     /// The number of mutations in flight.
-    pub changing: u32,
+    pub changing: u16,
     /// The outcome of one of the current overlapping mutations is unknown.
     pub blurred: bool,
     /// The number of the grant that came with the attributes; 0 if they came from the source.
     pub grant: u64,
+    /// By how much `asked` was backdated, because the file owner had the attributes cached.
+    grant_age: ShortAge,
     /// The source has reported that the object no longer exists.
     pub gone: bool,
     /// The revalidation in flight, and when it began.
@@ -183,8 +194,12 @@ pub struct ColdState {
     pub listing: Weak<Mutex<Listing>>,
     /// A user whose successful lookup in this directory proves search permission without an ACCESS, and its time.
     pub search_proven: Option<(u64, CoarseTime)>,
-    /// Chunks that were fetched before their first read. That read counts as served from the source.
-    unread: Vec<u32>,
+    /// Chunks that were fetched before their first read, which counts for their origin.
+    unread: Vec<(u32, ChunkOrigin)>,
+    /// The latest lookup or listing that led to this directory.
+    pub(crate) found: Option<Box<Found>>,
+    /// Whether the directory had a default ACL at that time. Unlike `acl`, it survives the creation of entries.
+    pub(crate) has_default_acl: Option<(CoarseTime, bool)>,
     /// The file has changed since this state was allocated, and within its current attribute timeout.
     has_changed: bool,
     /// The dentries of a directory.
@@ -211,6 +226,7 @@ impl CachedFile {
             version,
             attributes,
             grant,
+            grant_age: ShortAge::of(age),
             asked: (stamp.origin != ReplyOrigin::Unverified).then_some(stamp.at),
             window: policy.timeout_beyond(kind, policy.min_timeout(kind), age),
             window_since: stamp.received,
@@ -228,7 +244,15 @@ impl CachedFile {
             cold: dentries.map(|dentries| Box::new(ColdState { dentries: Some(dentries), ..ColdState::default() })),
         };
         let (handle, key) = (id.handle.as_bytes().into(), FileKey::of_digest(key));
-        Self { fsid: id.fsid, handle, kind, key, is_root, marks: Marks::default(), state: Mutex::new(state) }
+        Self {
+            fsid: id.fsid,
+            handle,
+            kind,
+            key,
+            is_root: is_root.into(),
+            marks: Marks::default(),
+            state: Mutex::new(state),
+        }
     }
 
     pub fn id(&self) -> ObjectId {
@@ -270,9 +294,13 @@ impl CachedFile {
         self.key
     }
 
-    /// Whether the object is the export's root.
+    /// Whether the object is, or was, the export's root.
     pub fn is_root(&self) -> bool {
-        self.is_root
+        self.is_root.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn mark_as_root(&self) {
+        self.is_root.store(true, Ordering::Relaxed);
     }
 
     pub fn state(&self) -> MutexGuard<'_, FileState> {
@@ -297,12 +325,26 @@ impl FileState {
         // Carried content is as old as the first mutation that it was carried across. Dentries need not be newer for an
         // OPEN: they are carried only if the source reports an atomic change.
         let is_directory_open = need == Freshness::Open && self.attributes.kind == FileKind::Directory;
-        let now = if self.carried_ms == 0 || is_directory_open { now } else { now + self.carried_for() };
+        let now = if self.carried_ms == 0 || is_directory_open || need == Freshness::Now {
+            now
+        } else {
+            now + self.carried_for()
+        };
         self.asked.is_some_and(|validated_at| self.would_be_fresh(validated_at, policy, need, now))
     }
 
     pub(super) fn carried_for(&self) -> Duration {
         Duration::from_millis(self.carried_ms.into())
+    }
+
+    /// When this node requested the attributes, from the source or from the file owner.
+    pub(crate) fn requested_at(&self) -> Option<Instant> {
+        Some(self.asked? + self.grant_age.get())
+    }
+
+    /// Whether a mutation through the cache has ended with unknown attributes since the last validation, as a removal does.
+    pub(crate) fn is_mutated(&self) -> bool {
+        self.changing > 0 || self.provenance == Provenance::Incomplete
     }
 
     /// How long the content will have been carried across mutations at `at`, as `carried_ms`; `None` if the policy does
@@ -375,8 +417,8 @@ impl FileState {
     pub fn would_be_fresh(&self, requested_at: Instant, policy: &Policy, need: Freshness, now: Instant) -> bool {
         let age = now.saturating_duration_since(requested_at);
         match (policy.consistency, need) {
-            (Consistency::Strict, _) => requested_at >= now,
-            (Consistency::CloseToOpen, Freshness::Open) => age < OPEN_VALIDITY,
+            (Consistency::Strict, _) | (_, Freshness::Now) => requested_at >= now,
+            (Consistency::CloseToOpen, Freshness::Open) | (_, Freshness::Recent) => age < OPEN_VALIDITY,
             _ => age < self.window.min(policy.max_timeout(self.attributes.kind)),
         }
     }
@@ -459,7 +501,7 @@ impl FileState {
         }
         self.attributes = attributes.clone();
         self.asked = Some(stamp.at);
-        self.grant = 0;
+        (self.grant, self.grant_age) = (0, ShortAge::ZERO);
         self.provenance = Provenance::Complete;
         Observation::Current
     }
@@ -473,7 +515,7 @@ impl FileState {
             self.grow_timeout(stamp.at, policy);
         }
         if stamp.at >= validated_at {
-            (self.asked, self.attributes) = (Some(stamp.at), attributes.clone());
+            (self.asked, self.grant_age, self.attributes) = (Some(stamp.at), ShortAge::ZERO, attributes.clone());
         }
         true
     }
@@ -551,7 +593,7 @@ impl FileState {
         self.version = version;
         self.attributes = attributes.clone();
         self.asked = Some(stamp.at);
-        self.grant = number;
+        (self.grant, self.grant_age) = (number, ShortAge::of(age));
         self.provenance = Provenance::Complete;
         true
     }
@@ -632,7 +674,7 @@ impl FileState {
 
     /// Records the start of a mutation, whose sequence number is `ticket`.
     pub fn begin_mutation(&mut self, ticket: u64) {
-        self.changing += 1;
+        self.changing = self.changing.saturating_add(1);
         self.epoch = ticket;
         self.flight = None;
         // Dentries may be carried across the mutation, but a listing no longer shows which names are missing.
@@ -653,7 +695,7 @@ impl FileState {
         self.set_changed(true);
         self.epoch = epoch;
         self.flight = None;
-        self.grant = 0;
+        (self.grant, self.grant_age) = (0, ShortAge::ZERO);
         let carried_ms = carried.and_then(|_| self.carried_until(began, policy));
         self.carried_ms = carried_ms.unwrap_or(0);
         let version_id = match carried.filter(|_| carried_ms.is_some()) {

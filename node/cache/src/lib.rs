@@ -29,14 +29,18 @@ mod listed_names;
 pub mod manage;
 mod open_pattern;
 mod options;
+mod ownership;
 mod peer_service;
 mod policy;
 mod prefetch;
 mod readahead;
 mod reads;
+mod repair;
 mod resolved;
+mod silly_rename;
 mod single_flight;
 pub mod tiers;
+mod uncached;
 mod version;
 mod volume;
 mod waits;
@@ -59,9 +63,10 @@ use xxhash_rust::xxh3::xxh3_64;
 pub use self::compat::root::*;
 use self::{
     attributes::AttributeCache, context::Context, counters::CachedCounters, data::DataCache, directory::DirectoryCache,
-    prefetch::Prefetcher,
+    ownership::Standalone, prefetch::Prefetcher, repair::Repair,
 };
 pub use self::{
+    attributes::FileHorizons,
     cluster::context::{ChunkPeers, ChunkRequest, ClusterContext, PeerFetch},
     cluster::{handoff, source::ClusterSource},
     dir_page::SILLY_RENAME_PREFIX,
@@ -70,9 +75,9 @@ pub use self::{
     options::CachedOptions,
     peer_service::ChunkService,
     policy::{Consistency, LookupCache, OnPartition, Policy},
+    silly_rename::SillyRename,
     volume::CachedVolume,
     waits::WaitCause,
-    write_through::SillyRename,
 };
 
 /// Bytes in a chunk, the unit in which file data is fetched and cached.
@@ -85,6 +90,9 @@ pub struct CachedSource {
     data: Arc<DataCache>,
     directories: Arc<DirectoryCache>,
     prefetcher: Arc<Prefetcher>,
+    repair: Repair,
+    /// For the requests of peers. `None` on a standalone node.
+    cluster: Option<ClusterContext>,
 }
 
 /// The stable number under which the chunk store accounts for an export's data.
@@ -128,13 +136,18 @@ impl CachedSource {
         seed: u64,
         cluster: Option<ClusterContext>,
     ) -> Arc<Self> {
-        let context = Arc::new(Context::new((name, url), remote, cluster, options));
+        let ownership: Box<dyn ownership::Ownership> = match cluster.clone() {
+            Some(cluster) => Box::new(cluster),
+            None => Box::new(Standalone(remote.clone())),
+        };
+        let context = Arc::new(Context::new((name, url), remote, ownership, options));
         let attributes = Arc::new(AttributeCache::new(context.clone(), url, seed));
         let data = Arc::new(DataCache::new(context.clone(), attributes.clone(), cache, export_number(name), url));
         let directories = Arc::new(DirectoryCache::new(context.clone(), attributes.clone(), data.clone()));
         let prefetcher =
             Arc::new(Prefetcher::new(context.clone(), attributes.clone(), data.clone(), directories.clone()));
-        Arc::new(Self { context, attributes, data, directories, prefetcher })
+        let repair = Repair::new(context.clone(), attributes.clone());
+        Arc::new(Self { context, attributes, data, directories, prefetcher, repair, cluster })
     }
 
     pub fn remote(&self) -> &Arc<dyn RemoteSource> {
@@ -184,6 +197,27 @@ impl CachedSource {
     /// The approximate memory that the cached metadata takes, as `metadata_bytes` counts it.
     pub fn metadata_in_use(&self) -> u64 {
         self.attributes.table.len() as u64 * options::OBJECT_BYTES
+    }
+
+    /// Makes all names and attributes on this node need one revalidation. Unchanged data stays cached. In a cluster it
+    /// must be called on all nodes, and then on all again.
+    pub fn expire_metadata(&self) {
+        self.attributes.expire(forebay_coherence::Expiry::All);
+    }
+
+    /// Joins the other exports of the node, so that a mutation through one is seen through all. Call it before the first
+    /// request.
+    pub fn share_files(&self, files: &Arc<FileHorizons>) {
+        self.attributes.horizons.share(files);
+    }
+
+    /// Declares whether another export leads to the same objects.
+    pub fn set_overlapping(&self, overlaps: bool) {
+        self.attributes.horizons.set_overlapping(overlaps);
+    }
+
+    pub fn is_overlapping(&self) -> bool {
+        self.attributes.horizons.is_overlapping()
     }
 
     /// Drops all cached metadata, so that the next requests go to the source. File data stays cached.

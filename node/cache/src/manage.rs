@@ -1,7 +1,7 @@
 //! Operator commands on a subtree: check how much of it is cached, evict it, pin it or warm it.
 //!
-//! A path and an optional pattern select the files. The commands never follow a symbolic link or leave the export, and
-//! they test for presence without reading data.
+//! A path and an optional pattern select the files. The path is resolved at the source. Below it the commands follow
+//! no symbolic link, and they never leave the export. They test for presence without reading data.
 //!
 //! Invariants:
 //! * Memory is bounded for any number of files, because they are processed one directory page at a time.
@@ -14,7 +14,13 @@ pub mod selection;
 mod walk;
 pub mod warm;
 
-use std::{collections::HashSet, ffi::OsStr, os::unix::ffi::OsStrExt as _, sync::Arc, time::Duration};
+use std::{
+    collections::HashSet,
+    ffi::OsStr,
+    os::unix::ffi::OsStrExt as _,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use forebay_store::{ChunkKey, PinLimit, Tier};
@@ -41,7 +47,7 @@ pub use crate::compat::tally;
 pub enum PathError {
     #[error("`..` is not supported in a path; specify the target directly")]
     Dots,
-    #[error("/{at} is a symbolic link, and links are not followed; specify its target")]
+    #[error("/{at} is a symbolic link that is absolute, leads out of the export or loops; specify its target")]
     Symlink { at: String },
     #[error("/{at}: {}", reason(*.error))]
     Source { at: String, error: SourceError },
@@ -112,42 +118,63 @@ fn is_deleted(error: SourceError) -> bool {
 }
 
 impl CachedSource {
-    /// Resolves a path below the export's root to an object and its directory. Lookups follow the export's policy, and
-    /// symbolic links are not followed.
+    /// Resolves a path below the export's root to an object and its directory. Every name is looked up at the source,
+    /// or in the cache if the source is unreachable. Relative links within the export are followed.
     ///
     /// # Errors
-    /// The path does not exist, contains `..` or a symbolic link, or the source fails a lookup.
+    /// The path does not exist, contains `..` or another kind of link, or the source fails a lookup.
     pub async fn resolve_path(
         self: &Arc<Self>,
         user: &Credentials,
         path: &[u8],
     ) -> Result<(Arc<CachedFile>, Option<Arc<CachedFile>>), PathError> {
-        let mut at = String::new();
-        let root = match self.root_now() {
-            Some(root) => Ok(root),
-            None => self.root(user).await,
-        };
-        let mut current = root.map_err(|error| PathError::Source { at: at.clone(), error })?;
-        let mut parent = None;
-        for name in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty() && *name != b".") {
-            if name == b".." {
-                return Err(PathError::Dots);
+        self.resolve_path_since(user, path, Instant::now()).await
+    }
+
+    /// As [`CachedSource::resolve_path`], for one of the paths of a command that `began` earlier. They share the
+    /// lookups of their directories.
+    ///
+    /// # Errors
+    /// See [`CachedSource::resolve_path`].
+    pub async fn resolve_path_since(
+        self: &Arc<Self>,
+        user: &Credentials,
+        path: &[u8],
+        began: Instant,
+    ) -> Result<(Arc<CachedFile>, Option<Arc<CachedFile>>), PathError> {
+        let mut remaining: Vec<_> = components(path).collect();
+        if remaining.iter().any(|name| name == "..") {
+            return Err(PathError::Dots);
+        }
+        let root = self.attributes.root_since(user, began).await;
+        let mut current = root.map_err(|error| PathError::Source { at: String::new(), error })?;
+        // The directories above `current`, each with the name that was looked up in it.
+        let (mut above, mut link, mut links) = (Vec::<(Arc<CachedFile>, Bytes)>::new(), String::new(), 0);
+        while let Some(name) = remaining.pop() {
+            if name == ".." {
+                current = above.pop().ok_or_else(|| PathError::Symlink { at: link.clone() })?.0;
+                continue;
             }
-            if current.kind() == FileKind::Symlink {
-                return Err(PathError::Symlink { at });
-            }
-            at = [at.as_str(), &String::from_utf8_lossy(name)].join(if at.is_empty() { "" } else { "/" });
-            let child = match self.lookup_now(user, &current, name) {
-                Some(child) => child,
-                None => self.lookup(user, &current, name).await,
+            let at = above.iter().map(|(_, name)| name).chain([&name]).map(|name| String::from_utf8_lossy(name));
+            let at = at.collect::<Vec<_>>().join("/");
+            let failed = |error| PathError::Source { at: at.clone(), error };
+            let child = match self.directories.lookup_at_source(user, &current, &name, began).await {
+                Err(SourceError::Unavailable) => self.lookup(user, &current, &name).await,
+                child => child,
             };
-            let child = child.map_err(|error| PathError::Source { at: at.clone(), error })?;
-            parent = Some(std::mem::replace(&mut current, child));
+            let child = child.map_err(failed)?;
+            if child.kind() != FileKind::Symlink {
+                above.push((std::mem::replace(&mut current, child), name));
+                continue;
+            }
+            let target = self.read_link(user, &child).await.map_err(failed)?;
+            (link, links) = (at, links + 1);
+            if target.starts_with(b"/") || links > LINKS_MAX {
+                return Err(PathError::Symlink { at: link });
+            }
+            remaining.extend(components(&target));
         }
-        match current.kind() {
-            FileKind::Symlink => Err(PathError::Symlink { at }),
-            _ => Ok((current, parent)),
-        }
+        Ok((current, above.pop().map(|(dir, _)| dir)))
     }
 
     /// A file's version ID and size; `None` if none of its data can be cached.
@@ -248,8 +275,7 @@ impl CachedSource {
 
 impl Target {
     pub fn select(&self, selection: Selection) -> SelectedTarget<'_> {
-        let cluster = self.source.context.cluster.as_ref().filter(|_| selection.own_stripes_only);
-        let ring = cluster.and_then(|cluster| Some((cluster.coherence().me(), cluster.coherence().ring()?)));
+        let ring = self.source.context.ownership.ring().filter(|_| selection.own_stripes_only);
         SelectedTarget { target: self, selection, stripes: Stripes(ring) }
     }
 
@@ -426,4 +452,12 @@ const EVICT_BATCH_DIRS: usize = 10_000;
 
 fn is_dir_or_regular(attributes: &FileAttributes) -> bool {
     matches!(attributes.kind, FileKind::Directory | FileKind::Regular)
+}
+
+/// The maximum number of symbolic links in a path, as in Linux.
+const LINKS_MAX: usize = 40;
+
+/// The names in a path, the last one first.
+fn components(path: &[u8]) -> impl Iterator<Item = Bytes> {
+    path.rsplit(|byte| *byte == b'/').filter(|name| !name.is_empty() && *name != b".").map(Bytes::copy_from_slice)
 }

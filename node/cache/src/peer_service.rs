@@ -18,8 +18,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_cluster::chunks::{Caller, ChunkProvider, FillNotifier, Provided};
 use forebay_coherence::{
-    Grant, Refusal,
-    coherence::ExportCache,
+    Expiry, Grant, Refusal,
+    coherence::{ExportCache, Route},
     messages::{
         AttributeGrant, FileRequest, ListedEntry, LookupReply, Message, NameResolution, ObjectReply, PageReply,
         Response, Validity,
@@ -41,10 +41,11 @@ use parking_lot::RwLock;
 use crate::{
     CachedFile, CachedSource,
     cluster::source::PREFETCH_MARK,
-    data::{ChunkSpec, FillError, StalePolicy},
+    data::{Opening, StalePolicy},
     directory::{CachedName, FetchedPage},
     file::{Freshness, MutationOutcome, digest},
     for_client,
+    ownership::ChunkSpec,
     policy::version_of,
 };
 
@@ -53,11 +54,20 @@ const DATA_MAX: usize = 2 << 20;
 /// The maximum size of a directory page for a peer, in bytes as the source counts them.
 const PAGE_BYTES_MAX: u32 = 512 << 10;
 
-/// The requesting node and its ring epoch.
+/// Why a fill for a peer failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FillError {
+    /// This node is not the stripe owner.
+    WrongOwner,
+    Failed(SourceError),
+}
+
+/// The requesting node, its ring epoch, and when its request arrived.
 #[derive(Clone, Copy, Debug)]
 struct Requester {
     node: NodeId,
     epoch: u64,
+    began: Instant,
 }
 
 fn freshness_of(options: LookupOptions) -> Freshness {
@@ -71,16 +81,26 @@ impl CachedSource {
             return None;
         };
         let key = ChunkKey { file: self.attributes.key_of(&object), version: version_id, index };
-        Some((
-            for_client(&user),
-            ChunkSpec { id: object, key, attributes: *attributes, is_stable, intent: crate::data::Intent::Read },
-        ))
+        Some((for_client(&user), ChunkSpec { id: object, key, attributes: *attributes, is_stable }))
+    }
+
+    /// Fills a chunk for a peer that uses ring epoch `epoch`. Waits for that ring first, because nodes with different
+    /// rings would both fill the chunk. Returns `None` if the source has another version.
+    async fn fill_for(&self, ctx: RequestContext, epoch: u64, chunk: ChunkSpec) -> Result<Option<Bytes>, FillError> {
+        let coherence = self.cluster.as_ref().ok_or(FillError::Failed(SourceError::BadHandle))?.coherence();
+        coherence.wait_for_ring(epoch).await;
+        let route = coherence.data_route(FileKey::of_digest(chunk.key.file), chunk.offset());
+        if matches!(route, Route::At(_)) && coherence.epoch() > epoch && self.data.cache.contains(&chunk.key).is_none()
+        {
+            return Err(FillError::WrongOwner);
+        }
+        self.data.fill_for_peer(ctx, chunk).await.map_err(FillError::Failed)
     }
 
     /// Whether this node owns every object in a request. Otherwise it would forward the request to the presumed owner,
     /// which may be the requester, and the two would deadlock.
     async fn owns_requested(&self, epoch: u64, request: &FileRequest) -> bool {
-        let Some(cluster) = &self.context.cluster else { return true };
+        let Some(cluster) = &self.cluster else { return true };
         let key = |object: &ObjectId| FileKey::of_digest(self.attributes.key_of(object));
         let keys: Vec<FileKey> = match request {
             FileRequest::Look { places: targets, .. } => {
@@ -98,7 +118,7 @@ impl CachedSource {
 
     /// An object's valid cached attributes, with a grant if one can be issued now.
     fn grant(&self, peer: Requester, number: u64, file: &CachedFile, need: Freshness) -> Option<AttributeGrant> {
-        let coherence = self.context.cluster.as_ref()?.coherence();
+        let coherence = self.cluster.as_ref()?.coherence();
         let now = Instant::now();
         let state = file.state();
         if state.gone || !self.attributes.is_valid(file, &state, need, now) {
@@ -131,7 +151,7 @@ impl CachedSource {
     ) -> Result<ObjectReply, SourceError> {
         let options = LookupOptions { read: 0, open: true, ..options };
         // Checked before the request, because the reply fully reflects any mutation that had ended by then.
-        let is_changing = self.context.is_changing(FileKey::of_digest(self.attributes.key_of(id)));
+        let is_changing = self.context.ownership.is_changing(FileKey::of_digest(self.attributes.key_of(id)));
         let info = self
             .context
             .remote
@@ -149,16 +169,19 @@ impl CachedSource {
         peer: Requester,
         user: &Credentials,
         (id, number): (ObjectId, u64),
-        options: LookupOptions,
+        (options, opening): (LookupOptions, Opening),
     ) -> Result<ObjectReply, SourceError> {
         let need = freshness_of(options);
         let file = self.attributes.object(user, &id).await?;
-        if options.open && options.access && options.read > 0 {
-            self.data.revalidate_for_open(user, &file, StalePolicy::Serve).await?;
+        let is_piggybacked = options.open && options.access && options.read > 0;
+        if is_piggybacked && opening == Opening::Certain {
+            self.data.revalidate_for_open(user, &file, StalePolicy::Serve, peer.began).await?;
         }
         // A request for the access mask also revalidates the attributes.
         let access = if options.access { Some(self.access(user, &file).await?) } else { None };
-        if !options.access || options.open && options.read == 0 && self.policy().caches_attributes() {
+        if options.open && self.policy().caches_attributes() {
+            self.data.revalidate_attributes_for_open(user, &file, opening, peer.began).await?;
+        } else if !options.access {
             self.attributes.revalidate(user, &file, need).await?;
         }
         let Some(grant) = self.grant(peer, number, &file, need) else {
@@ -166,7 +189,7 @@ impl CachedSource {
         };
         let size = grant.attributes.size;
         let is_wanted = file.kind() == FileKind::Regular && size > 0 && size <= u64::from(options.read);
-        let data = if is_wanted { self.data.whole_in_ram(&file, grant.content, 0, size) } else { None };
+        let data = if is_wanted { self.data.pass_small(&file, grant.content, size) } else { None };
         Ok(ObjectReply { id, grant, access, data })
     }
 
@@ -227,10 +250,11 @@ impl CachedSource {
         {
             return Response::Seen(targets.iter().map(|_| Err(error)).collect());
         }
+        let opening = if options.access && !is_prefetch { Opening::Certain } else { Opening::Possible };
         let lookups = targets.into_iter().map(|(target, number)| async move {
             match target {
                 LookupTarget::Object(id) => {
-                    let object = self.lookup_object_for(peer, user, (id, number), options).await;
+                    let object = self.lookup_object_for(peer, user, (id, number), (options, opening)).await;
                     Ok(LookupReply { directory: None, object })
                 }
                 LookupTarget::Name(dir, name) => self.lookup_name_for(peer, user, (dir, &name, number), options).await,
@@ -259,7 +283,7 @@ impl CachedSource {
         is_prefetch: bool,
     ) -> Result<(), SourceError> {
         let ctx = if is_prefetch { crate::speculative(user) } else { for_client(user) };
-        let (need, policy, now) = (freshness_of(options), self.policy(), Instant::now());
+        let (policy, now) = (self.policy(), Instant::now());
         // The objects that need a request: with their data, and without.
         let (mut to_read, mut to_revalidate) = (Vec::new(), Vec::new());
         for (target, _) in targets {
@@ -270,6 +294,11 @@ impl CachedSource {
             };
             let at = if is_prefetch { now + policy.prefetch_margin(file.kind()) } else { now };
             let state = file.state();
+            let need = if options.open {
+                self.data.freshness_to_open(&file, &state, Opening::Possible, at)
+            } else {
+                Freshness::Timeout
+            };
             let lacks_access =
                 options.access && state.access(digest(user), self.attributes.access_cutoff(&file, at)).is_none();
             if (1..=options.read).contains(&self.data.piggyback_len(&file, &state)) {
@@ -411,6 +440,14 @@ impl ExportCache for CachedSource {
         true
     }
 
+    fn expire(&self, scope: Expiry) {
+        self.attributes.expire(scope);
+    }
+
+    async fn repair_names(&self, object: FileKey) {
+        self.repair.repair_names(object).await;
+    }
+
     fn names(&self, dir: &ObjectId, names: &[Bytes]) -> Vec<NameResolution> {
         let dir = self.attributes.table.get(self.attributes.key_of(dir));
         let resolve = |name: &Bytes| match dir.as_ref().map(|dir| self.directories.cached_name(dir, name)) {
@@ -422,7 +459,7 @@ impl ExportCache for CachedSource {
     }
 
     async fn answer(self: Arc<Self>, from: NodeId, epoch: u64, request: FileRequest) -> Response {
-        let peer = Requester { node: from, epoch };
+        let peer = Requester { node: from, epoch, began: Instant::now() };
         if !self.owns_requested(epoch, &request).await {
             return Response::Refused(Refusal::NotOwner);
         }
@@ -437,7 +474,7 @@ impl ExportCache for CachedSource {
                 }
             }
             request => match self.parse_fill(request) {
-                Some((ctx, chunk)) => match self.data.fill_for_peer(&ctx, epoch, chunk).await {
+                Some((ctx, chunk)) => match self.fill_for(ctx, epoch, chunk).await {
                     Ok(bytes) => Response::Pulled(bytes.is_some()),
                     Err(FillError::WrongOwner) => Response::Refused(Refusal::NotOwner),
                     Err(FillError::Failed(error)) => Response::Failed(error),
@@ -477,9 +514,8 @@ impl ChunkService {
 
     /// The source with this cluster-wide name.
     fn source(&self, name: &str) -> Option<Arc<CachedSource>> {
-        let has_name = |source: &Arc<CachedSource>| {
-            source.context.cluster.as_ref().is_some_and(|cluster| cluster.source.name() == name)
-        };
+        let has_name =
+            |source: &Arc<CachedSource>| source.cluster.as_ref().is_some_and(|cluster| cluster.source.name() == name);
         self.sources.read().values().filter_map(Weak::upgrade).find(has_name)
     }
 
@@ -492,7 +528,7 @@ impl ChunkService {
         let source = self.source(&export).ok_or(UNKNOWN)?;
         let (ctx, chunk) = source.parse_fill(*request).filter(|(_, chunk)| chunk.key == key).ok_or(UNKNOWN)?;
         let purpose = if priority == Priority::ReadAhead { Purpose::Ahead } else { Purpose::Client };
-        source.data.fill_for_peer(&RequestContext { purpose, ..ctx }, epoch, chunk).await
+        source.fill_for(RequestContext { purpose, ..ctx }, epoch, chunk).await
     }
 
     /// Provides a chunk from the cache, or from `get` on a miss.

@@ -120,17 +120,15 @@ impl Policy {
     pub fn max_timeout(&self, kind: FileKind) -> Duration {
         match kind {
             FileKind::Directory => self.acdirmax.max(self.acdirmin),
+            // A replaced link leads to ENOENT, which reveals nothing, so it is trusted no longer than by a client.
+            FileKind::Symlink => self.acregmax.min(self.acdirmin).max(self.acregmin),
             _ => self.acregmax.max(self.acregmin),
         }
     }
 
     /// The attribute timeout after a revalidation has found no change.
     pub fn next_timeout(&self, kind: FileKind, timeout: Duration) -> Duration {
-        let (min, max) = match kind {
-            FileKind::Directory => (self.acdirmin, self.acdirmax),
-            _ => (self.acregmin, self.acregmax),
-        };
-        timeout.saturating_mul(2).clamp(min, max.max(min))
+        timeout.saturating_mul(2).clamp(self.min_timeout(kind), self.max_timeout(kind))
     }
 
     /// Grows the timeout `timeout` until it exceeds `age` or reaches its maximum.

@@ -19,11 +19,17 @@ impl CachedSource {
         self.context.options()
     }
 
-    /// The export's root, if it is cached.
+    /// The export's root, if its path was resolved within the attribute timeout.
     pub fn root_now(&self) -> Option<Arc<CachedFile>> {
         self.attributes.root_now()
     }
 
+    /// Whether the export's path has been resolved, however long ago.
+    pub fn has_root(&self) -> bool {
+        self.attributes.known_root().is_some()
+    }
+
+    /// The export's root, for a mount.
     pub async fn root(&self, user: &Credentials) -> Result<Arc<CachedFile>, SourceError> {
         self.attributes.root(user).await
     }
@@ -128,7 +134,7 @@ impl CachedSource {
         user: &Credentials,
         file: &Arc<CachedFile>,
     ) -> Result<(), SourceError> {
-        self.data.revalidate_for_open(user, file, StalePolicy::Serve).await
+        self.data.revalidate_for_open(user, file, StalePolicy::Serve, Instant::now()).await
     }
 
     /// Resolves a name for an OPEN, and returns the file and the directory's change attribute. One round trip fetches
@@ -139,7 +145,40 @@ impl CachedSource {
         dir: &Arc<CachedFile>,
         name: &[u8],
     ) -> Result<(Arc<CachedFile>, u64), SourceError> {
-        self.directories.open_by_name(user, dir, name, StalePolicy::Serve).await
+        self.open_by_name(user, dir, name, StalePolicy::Serve).await
+    }
+
+    pub(crate) async fn open_by_name(
+        self: &Arc<Self>,
+        user: &Credentials,
+        dir: &Arc<CachedFile>,
+        name: &[u8],
+        stale: StalePolicy,
+    ) -> Result<(Arc<CachedFile>, u64), SourceError> {
+        let (file, change) = self.directories.open_by_name(user, dir, name, stale).await?;
+        if file.state().has_names() {
+            return Ok((file, change));
+        }
+        self.resolve_again(user, dir, name, &file).await?;
+        let (file, change) = self.directories.open_by_name(user, dir, name, stale).await?;
+        if file.state().gone { Err(SourceError::Stale) } else { Ok((file, change)) }
+    }
+
+    /// Resolves a name at the source after it has led to an object that no longer exists.
+    async fn resolve_again(
+        self: &Arc<Self>,
+        user: &Credentials,
+        dir: &Arc<CachedFile>,
+        name: &[u8],
+        vanished: &CachedFile,
+    ) -> Result<Arc<CachedFile>, SourceError> {
+        let found = self.directories.lookup_at_source(user, dir, name, Instant::now()).await;
+        if found.as_ref().is_ok_and(|file| file.key() != vanished.key()) {
+            return found;
+        }
+        // The directory may be one that a release has replaced and is now emptying.
+        self.repair.on_vanished(vanished.cluster_key()).await;
+        found
     }
 
     /// As [`CachedSource::lookup_to_open`], if that needs neither a request nor a wait.
@@ -168,6 +207,7 @@ impl CachedSource {
         dir: &Arc<CachedFile>,
         name: &[u8],
     ) -> Result<Arc<CachedFile>, SourceError> {
-        self.directories.lookup(user, dir, name).await
+        let file = self.directories.lookup(user, dir, name).await?;
+        if file.state().has_names() { Ok(file) } else { self.resolve_again(user, dir, name, &file).await }
     }
 }

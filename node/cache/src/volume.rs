@@ -1,4 +1,5 @@
-//! The [`Volume`] implementation of a cached source. Only operations that pass through it cause prefetching.
+//! The [`Volume`] implementation of a cached source. Only operations that pass through it cause prefetching, and
+//! the [repair](crate::repair) of other cache entries before their reply.
 
 use std::{
     sync::Arc,
@@ -23,8 +24,8 @@ use forebay_vfs::{
 use super::{CachedFile, CachedSource, SILLY_RENAME_PREFIX};
 use crate::{
     CHUNK, Consistency,
-    data::StalePolicy,
-    file::{Freshness, Needs},
+    data::{Opening, StalePolicy},
+    file::Needs,
 };
 
 type Result<T> = std::result::Result<T, SourceError>;
@@ -103,13 +104,71 @@ impl CachedVolume {
         downcast(object).map(|file| serve(file).inspect(|_| self.0.prefetcher.on_hit(user, file, needs))).transpose()
     }
 
+    /// Runs an operation on an object. If the object has vanished, the names that lead to it are repaired first.
+    async fn on<T>(&self, file: &CachedFile, operation: impl Future<Output = Result<T>>) -> Result<T> {
+        let result = operation.await;
+        if matches!(result, Err(SourceError::Stale)) {
+            Box::pin(self.0.repair.on_vanished(file.cluster_key())).await;
+        }
+        result
+    }
+
+    /// As [`CachedVolume::on`], for an operation that the prefetcher watches.
+    async fn demand<T>(
+        &self,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+        needs: Needs,
+        operation: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        self.on(file, self.0.prefetcher.demand(user, file, needs, operation)).await
+    }
+
+    /// As [`CachedVolume::on`], for a mutation, which must be visible under every filehandle before it is acknowledged.
+    async fn mutate<T>(&self, file: &CachedFile, mutation: impl Future<Output = Result<T>>) -> Result<T> {
+        let result = mutation.await;
+        if matches!(result, Err(SourceError::Stale)) {
+            Box::pin(self.0.repair.on_mutation_of_vanished(file.cluster_key())).await;
+        }
+        self.0.repair.aliases_expired(file).await;
+        result
+    }
+
+    /// Runs the revalidation for an open by filehandle. The client has come by a name, so a file without one has vanished.
+    async fn on_open(&self, file: &CachedFile, revalidation: impl Future<Output = Result<()>>) -> Result<()> {
+        self.on(file, revalidation).await?;
+        if !file.state().has_names() {
+            Box::pin(self.0.repair.on_vanished(file.cluster_key())).await;
+        }
+        Ok(())
+    }
+
+    /// Runs a mutation that removes or replaces `entry`, and again if only hidden files had kept a directory from being
+    /// empty.
+    async fn unlink<T, F: Future<Output = Result<T>>>(
+        &self,
+        user: &Credentials,
+        entry: NameIn<'_>,
+        mutation: impl Fn() -> F,
+    ) -> Result<T> {
+        let dir = downcast_arc(entry.directory)?;
+        match self.mutate(&dir, mutation()).await {
+            Err(SourceError::Errno(libc::ENOTEMPTY | libc::EEXIST))
+                if self.0.remove_hidden(user, &dir, entry.name).await == Ok(true) =>
+            {
+                self.mutate(&dir, mutation()).await
+            }
+            result => result,
+        }
+    }
+
     /// Prepares the removal of a name. If a client has the file open, it is kept open at the source, or else needs a
     /// silly rename.
     async fn plan_unlink(&self, user: &Credentials, entry: NameIn<'_>, needs_pin: NeedsPin<'_>) -> Result<UnlinkPlan> {
         let dir = downcast_arc(entry.directory)?;
         let found = match self.0.lookup_now(user, &dir, entry.name) {
             Some(found) => found,
-            None => self.0.lookup(user, &dir, entry.name).await,
+            None => self.on(&dir, self.0.lookup(user, &dir, entry.name)).await,
         };
         let file = match found {
             Ok(file) if file.kind() == FileKind::Regular => file,
@@ -156,7 +215,12 @@ impl Volume for CachedVolume {
     }
 
     async fn resolve(&self, user: &Credentials, fsid: SourceFsid, handle: &SourceHandle) -> Result<Arc<dyn Object>> {
-        Ok(self.0.resolve(user, fsid, handle).await?)
+        let resolved = self.0.resolve(user, fsid, handle).await;
+        if matches!(resolved, Err(SourceError::Stale)) {
+            let key = self.0.attributes.key_of(&ObjectId { fsid, handle: *handle });
+            self.0.repair.on_vanished(FileKey::of_digest(key)).await;
+        }
+        Ok(resolved?)
     }
 
     fn attributes_now(&self, object: &dyn Object) -> Option<Result<FileAttributes>> {
@@ -165,15 +229,15 @@ impl Volume for CachedVolume {
 
     async fn attributes(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<FileAttributes> {
         let file = downcast_arc(object)?;
-        self.0.prefetcher.demand(user, &file, Needs::ATTRIBUTES, self.0.attributes(user, &file)).await
+        self.demand(user, &file, Needs::ATTRIBUTES, self.0.attributes(user, &file)).await
     }
 
     fn cached_attributes(&self, object: &dyn Object, max_age: MaxAge) -> Option<Result<FileAttributes>> {
         let file = downcast::<CachedFile>(object);
         let since = match max_age {
             MaxAge::Since(began) => began,
-            MaxAge::AttributeTimeout => {
-                self.0.context.cluster.as_ref()?;
+            // The only owner loses no attributes to other nodes' mutations, so it keeps to the current timeout.
+            MaxAge::AttributeTimeout if self.0.context.ownership.owners() > 1 => {
                 Instant::now().checked_sub(self.0.policy().max_timeout(object.kind()))?
             }
             MaxAge::Unlimited => return file.map(|file| file.state().last_attributes().cloned()).transpose(),
@@ -191,7 +255,7 @@ impl Volume for CachedVolume {
     }
 
     async fn probe(&self, user: &Credentials, objects: &[ObjectId]) -> Result<Vec<Result<()>>> {
-        let source = self.0.context.cluster.as_ref().map_or(&self.0.context.remote, |cluster| cluster.source.direct());
+        let source = self.0.context.ownership.source();
         let ctx = crate::speculative(user);
         let targets: Vec<_> = objects.iter().copied().map(LookupTarget::Object).collect();
         let replies = source.lookup_attributes_many(&ctx, &targets, LookupOptions::default()).await?;
@@ -203,7 +267,8 @@ impl Volume for CachedVolume {
     }
 
     async fn attributes_at_source(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<FileAttributes> {
-        self.0.attributes.attributes_at_source(user, downcast(&**object)?).await
+        let file = downcast(&**object)?;
+        self.on(file, self.0.attributes.attributes_at_source(user, file)).await
     }
 
     fn take_out_of_band_change(&self, object: &dyn Object) -> bool {
@@ -215,7 +280,8 @@ impl Volume for CachedVolume {
     }
 
     async fn space(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<SpaceAttributes> {
-        self.0.space(user, downcast(&**object)?).await
+        let file = downcast(&**object)?;
+        self.on(file, self.0.space(user, file)).await
     }
 
     fn access_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<AccessMask>> {
@@ -232,7 +298,31 @@ impl Volume for CachedVolume {
 
     async fn access(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<AccessMask> {
         let file = downcast_arc(object)?;
-        self.0.prefetcher.demand(user, &file, Needs::METADATA, self.0.access(user, &file)).await
+        self.demand(user, &file, Needs::METADATA, self.0.access(user, &file)).await
+    }
+
+    async fn access_to_write(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<AccessMask> {
+        let file = downcast_arc(object)?;
+        match self.access(user, object).await? {
+            mask if mask.write => Ok(mask),
+            _ => self.on(&file, self.0.attributes.access_at_source(user, &file)).await,
+        }
+    }
+
+    fn allows_delegation(&self, object: &dyn Object, is_write: bool) -> bool {
+        // A mutation through another export would not recall it, and a holder opens the file without a revalidation.
+        let is_servable = |file: &CachedFile| {
+            is_write || file.kind() != FileKind::Regular || self.0.data.is_whole(file, &file.state())
+        };
+        !self.0.attributes.horizons.is_overlapping() && downcast(object).is_ok_and(is_servable)
+    }
+
+    fn keeps_delegation(&self, object: &dyn Object, is_write: bool) -> bool {
+        // Other nodes than the owner keep data only briefly, and obtain the same version again from the owner.
+        match downcast::<CachedFile>(object) {
+            Ok(file) if !self.0.context.ownership.is_owner(file.cluster_key()) => !self.0.is_overlapping(),
+            _ => self.allows_delegation(object, is_write),
+        }
     }
 
     fn lookup_now(&self, user: &Credentials, dir: &dyn Object, name: &[u8]) -> Option<Result<Arc<dyn Object>>> {
@@ -249,7 +339,7 @@ impl Volume for CachedVolume {
     async fn lookup(&self, user: &Credentials, dir: &Arc<dyn Object>, name: &[u8]) -> Result<Arc<dyn Object>> {
         let dir = downcast_arc(dir)?;
         let lookup = self.0.lookup(user, &dir, name);
-        Ok(self.0.prefetcher.demand_name(user, (&dir, name), Needs::NONE, lookup, |file| file).await?)
+        Ok(self.on(&dir, self.0.prefetcher.demand_name(user, (&dir, name), Needs::NONE, lookup, |file| file)).await?)
     }
 
     fn lookup_to_open_now(
@@ -272,14 +362,16 @@ impl Volume for CachedVolume {
     ) -> Result<(Arc<dyn Object>, u64)> {
         let dir = downcast_arc(dir)?;
         let lookup = self.0.lookup_to_open(user, &dir, name);
-        let (file, change) =
-            self.0.prefetcher.demand_name(user, (&dir, name), Needs::OPEN, lookup, |(file, _)| file).await?;
+        let (file, change) = self
+            .on(&dir, self.0.prefetcher.demand_name(user, (&dir, name), Needs::OPEN, lookup, |(file, _)| file))
+            .await?;
         Ok((file, change))
     }
 
     async fn refresh_to_open(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<()> {
         let file = downcast_arc(object)?;
-        self.0.prefetcher.demand(user, &file, Needs::OPEN, self.0.refresh_to_open(user, &file)).await
+        self.on_open(&file, self.0.prefetcher.demand(user, &file, Needs::OPEN, self.0.refresh_to_open(user, &file)))
+            .await
     }
 
     async fn lookup_to_write(
@@ -288,35 +380,29 @@ impl Volume for CachedVolume {
         dir: &Arc<dyn Object>,
         name: &[u8],
     ) -> Result<(Arc<dyn Object>, u64)> {
-        let (file, change) =
-            self.0.directories.open_by_name(user, &downcast_arc(dir)?, name, StalePolicy::Refuse).await?;
+        let dir = downcast_arc(dir)?;
+        let (file, change) = self.on(&dir, self.0.open_by_name(user, &dir, name, StalePolicy::Refuse)).await?;
         Ok((file, change))
     }
 
     async fn refresh_to_write(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<()> {
-        self.0.data.revalidate_for_open(user, &downcast_arc(object)?, StalePolicy::Refuse).await
+        let file = downcast_arc(object)?;
+        self.on_open(&file, self.0.data.revalidate_for_open(user, &file, StalePolicy::Refuse, Instant::now())).await
     }
 
     async fn revalidate_for_stateless_open(&self, user: &Credentials, file: &Arc<dyn Object>) -> Result<()> {
-        // Under the other policies an open needs nothing fresher than any other call.
-        if self.0.policy().consistency != Consistency::CloseToOpen {
+        // The call itself revalidates.
+        if self.0.policy().consistency == Consistency::Strict {
             return Ok(());
         }
         let file = downcast_arc(file)?;
-        self.0
-            .prefetcher
-            .demand(
-                user,
-                &file,
-                Needs::ATTRIBUTES | Needs::FRESH,
-                self.0.attributes.revalidate(user, &file, Freshness::Open),
-            )
-            .await
-            .map(drop)
+        let revalidation = self.0.data.revalidate_attributes_for_open(user, &file, Opening::Possible, Instant::now());
+        self.on_open(&file, self.0.prefetcher.demand(user, &file, Needs::ATTRIBUTES | Needs::FRESH, revalidation)).await
     }
 
     async fn parent(&self, user: &Credentials, dir: &Arc<dyn Object>) -> Result<Option<Arc<dyn Object>>> {
-        Ok(self.0.parent(user, downcast(&**dir)?).await?.map(|dir| dir as _))
+        let dir = downcast(&**dir)?;
+        Ok(self.on(dir, self.0.parent(user, dir)).await?.map(|dir| dir as _))
     }
 
     fn read_now(&self, file: &dyn Object, offset: u64, count: usize) -> Option<Result<(Bytes, bool)>> {
@@ -331,7 +417,7 @@ impl Volume for CachedVolume {
         count: usize,
     ) -> Result<(Bytes, bool)> {
         let file = downcast_arc(file)?;
-        self.0.prefetcher.demand(user, &file, read_needs(offset), self.0.read(user, &file, offset, count)).await
+        self.demand(user, &file, read_needs(offset), self.0.read(user, &file, offset, count)).await
     }
 
     async fn write(
@@ -342,7 +428,8 @@ impl Volume for CachedVolume {
         data: Bytes,
         stable: bool,
     ) -> Result<WriteDone> {
-        self.0.write(user, &downcast_arc(file)?, offset, data, stable).await
+        let file = downcast_arc(file)?;
+        self.mutate(&file, self.0.write(user, &file, offset, data, stable)).await
     }
 
     async fn commit(&self, user: &Credentials, file: &Arc<dyn Object>) -> Result<u64> {
@@ -356,7 +443,8 @@ impl Volume for CachedVolume {
         set: &SetAttributes,
         _by_open: bool,
     ) -> Result<()> {
-        self.0.set_attributes(user, downcast(&**object)?, set).await
+        let file = downcast(&**object)?;
+        self.mutate(file, self.0.set_attributes(user, file, set)).await
     }
 
     async fn create(
@@ -368,7 +456,8 @@ impl Volume for CachedVolume {
         set: &SetAttributes,
     ) -> Result<Created> {
         reject_reserved(name)?;
-        let (file, is_new, directory) = self.0.create(user, &downcast_arc(dir)?, name, exclusive, set).await?;
+        let dir = downcast_arc(dir)?;
+        let (file, is_new, directory) = self.mutate(&dir, self.0.create(user, &dir, name, exclusive, set)).await?;
         Ok(Created { file, is_new, directory })
     }
 
@@ -382,7 +471,8 @@ impl Volume for CachedVolume {
     ) -> Result<(Arc<dyn Object>, DirectoryChange)> {
         reject_reserved(name)?;
         let set = SetAttributes { size: None, ..set.clone() };
-        let (file, change) = self.0.make(user, &downcast_arc(dir)?, name, object, &set).await?;
+        let dir = downcast_arc(dir)?;
+        let (file, change) = self.mutate(&dir, self.0.make(user, &dir, name, object, &set)).await?;
         Ok((file, change))
     }
 
@@ -394,7 +484,8 @@ impl Volume for CachedVolume {
         name: &[u8],
     ) -> Result<DirectoryChange> {
         reject_reserved(name)?;
-        self.0.link(user, &downcast_arc(object)?, &downcast_arc(dir)?, name).await
+        let (file, dir) = (downcast_arc(object)?, downcast_arc(dir)?);
+        self.mutate(&dir, self.0.link(user, &file, &dir, name)).await
     }
 
     async fn remove(
@@ -405,7 +496,8 @@ impl Volume for CachedVolume {
     ) -> Result<(DirectoryChange, Option<PinnedFile>)> {
         let plan = self.plan_unlink(user, entry, needs_pin).await?;
         let silly_rename = plan.to_silly_rename().is_some();
-        let (change, silly) = self.0.remove(user, &downcast_arc(entry.directory)?, entry.name, silly_rename).await?;
+        let dir = downcast_arc(entry.directory)?;
+        let (change, silly) = self.unlink(user, entry, || self.0.remove(user, &dir, entry.name, silly_rename)).await?;
         Ok((change, plan.into_pinned(silly)))
     }
 
@@ -419,8 +511,8 @@ impl Volume for CachedVolume {
         reject_reserved(to.name)?;
         let plan = self.plan_unlink(user, to, needs_pin).await?;
         let (source, target) = (downcast_arc(from.directory)?, downcast_arc(to.directory)?);
-        let renamed = self.0.rename(user, (&source, from.name), (&target, to.name), plan.to_silly_rename()).await?;
-        let (from, to, silly) = renamed;
+        let rename = || self.0.rename(user, (&source, from.name), (&target, to.name), plan.to_silly_rename());
+        let (from, to, silly) = self.unlink(user, to, rename).await?;
         Ok(Renamed { from, to, replaced: plan.into_pinned(silly) })
     }
 
@@ -439,7 +531,11 @@ impl Volume for CachedVolume {
     }
 
     async fn read_link(&self, user: &Credentials, link: &Arc<dyn Object>) -> Result<Bytes> {
-        self.0.read_link(user, downcast(&**link)?).await
+        if link.kind() == FileKind::Symlink {
+            self.revalidate_for_stateless_open(user, link).await?;
+        }
+        let link = downcast(&**link)?;
+        self.on(link, self.0.read_link(user, link)).await
     }
 
     async fn read_directory(
@@ -453,31 +549,30 @@ impl Volume for CachedVolume {
     ) -> Result<bool> {
         let dir = downcast_arc(dir)?;
         let needs = if cookie == 0 { Needs::METADATA | Needs::LISTING } else { Needs::METADATA };
-        self.0
-            .prefetcher
-            .demand(user, &dir, needs, self.0.read_directory(user, &dir, cookie, limits, want_objects, sink))
-            .await
+        self.demand(user, &dir, needs, self.0.read_directory(user, &dir, cookie, limits, want_objects, sink)).await
     }
 
     async fn seek(&self, user: &Credentials, from: FileAt<'_>, what: SeekWhat) -> Result<Option<u64>> {
-        self.0.seek(user, &downcast_arc(from.file)?, from.offset, what).await
+        let file = downcast_arc(from.file)?;
+        self.on(&file, self.0.seek(user, &file, from.offset, what)).await
     }
 
     async fn allocate(&self, user: &Credentials, from: FileAt<'_>, length: u64, punch: bool) -> Result<()> {
-        self.0.allocate(user, downcast(&**from.file)?, from.offset, length, punch).await
+        let file = downcast(&**from.file)?;
+        self.mutate(file, self.0.allocate(user, file, from.offset, length, punch)).await
     }
 
     async fn copy(&self, user: &Credentials, from: FileAt<'_>, to: FileAt<'_>, length: u64) -> Result<WriteDone> {
         let (source, target) = (downcast_arc(from.file)?, downcast_arc(to.file)?);
-        let (count, verifier) = self.0.copy(user, (&source, from.offset), (&target, to.offset), length).await?;
+        let (count, verifier) =
+            self.mutate(&target, self.0.copy(user, (&source, from.offset), (&target, to.offset), length)).await?;
         // An empty copy needs no COMMIT.
         Ok(WriteDone { count, stable: count == 0, verifier })
     }
 
     async fn clone_range(&self, user: &Credentials, from: FileAt<'_>, to: FileAt<'_>, length: u64) -> Result<()> {
-        self.0
-            .clone_range(user, (downcast(&**from.file)?, from.offset), (downcast(&**to.file)?, to.offset), length)
-            .await
+        let (source, target) = (downcast_arc(from.file)?, downcast_arc(to.file)?);
+        self.mutate(&target, self.0.clone_range(user, (&source, from.offset), (&target, to.offset), length)).await
     }
 
     fn acl_model(&self) -> Option<AclModel> {
@@ -489,15 +584,18 @@ impl Volume for CachedVolume {
     }
 
     async fn acl(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<Acl> {
-        self.0.acl(user, &downcast_arc(object)?).await
+        let file = downcast_arc(object)?;
+        self.on(&file, self.0.acl(user, &file)).await
     }
 
     async fn acl_at_source(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<Acl> {
-        self.0.acl_at_source(user, &downcast_arc(object)?).await
+        let file = downcast_arc(object)?;
+        self.on(&file, self.0.acl_at_source(user, &file)).await
     }
 
     async fn set_acl(&self, user: &Credentials, object: &Arc<dyn Object>, acl: &Acl) -> Result<()> {
-        self.0.set_acl(user, downcast(&**object)?, acl).await
+        let file = downcast(&**object)?;
+        self.mutate(file, self.0.set_acl(user, file, acl)).await
     }
 
     async fn referral(&self, user: &Credentials, dir: &Arc<dyn Object>, name: &[u8]) -> Result<Referral> {
@@ -509,6 +607,21 @@ impl Volume for CachedVolume {
             .map_or_else(|_| Vec::new(), |file| self.0.remote().data_holders(&file.id(), offset))
     }
 
+    fn identity(&self, object: &dyn Object) -> Vec<u8> {
+        let Ok(state) = downcast::<CachedFile>(object).map(CachedFile::state) else {
+            return object.handle_bytes().to_vec();
+        };
+        let born = state.attributes.created.map_or((0, 0), |born| (born.seconds, born.nanoseconds));
+        [state.attributes.fileid.to_be_bytes(), born.0.to_be_bytes(), u64::from(born.1).to_be_bytes()].concat()
+    }
+
+    fn is_identity_certain(&self, object: &dyn Object) -> bool {
+        // Servers reuse file IDs, and some repeat them in snapshots. Only a birth time tells such files apart.
+        downcast::<CachedFile>(object).map(CachedFile::state).is_ok_and(|state| {
+            state.attributes.created.is_some() || self.0.attributes.horizons.may_have_aliases(&state.attributes)
+        })
+    }
+
     fn shared_key(&self, object: &dyn Object) -> Option<FileKey> {
         downcast::<CachedFile>(object).ok().and_then(|object| self.shared_key_of(&object.id()))
     }
@@ -518,11 +631,13 @@ impl Volume for CachedVolume {
     }
 
     async fn xattr_get(&self, user: &Credentials, object: &Arc<dyn Object>, name: &[u8]) -> Result<Bytes> {
-        self.0.xattr_get(user, downcast(&**object)?, name).await
+        let file = downcast(&**object)?;
+        self.on(file, self.0.xattr_get(user, file, name)).await
     }
 
     async fn xattr_list(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<Vec<Bytes>> {
-        self.0.xattr_list(user, downcast(&**object)?).await
+        let file = downcast(&**object)?;
+        self.on(file, self.0.xattr_list(user, file)).await
     }
 
     async fn xattr_set(
@@ -533,10 +648,12 @@ impl Volume for CachedVolume {
         value: &Bytes,
         how: XattrSet,
     ) -> Result<DirectoryChange> {
-        self.0.xattr_set(user, downcast(&**object)?, name, value, how).await
+        let file = downcast(&**object)?;
+        self.mutate(file, self.0.xattr_set(user, file, name, value, how)).await
     }
 
     async fn xattr_remove(&self, user: &Credentials, object: &Arc<dyn Object>, name: &[u8]) -> Result<DirectoryChange> {
-        self.0.xattr_remove(user, downcast(&**object)?, name).await
+        let file = downcast(&**object)?;
+        self.mutate(file, self.0.xattr_remove(user, file, name)).await
     }
 }

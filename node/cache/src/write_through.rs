@@ -10,17 +10,17 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use forebay_vfs::{
-    Credentials, FileAttributes, FileKind, NewObject, SeekWhat, SetAttributes, SourceError, XattrSet,
+    Credentials, FileAttributes, FileKind, NewObject, SetAttributes, SourceError, XattrSet,
     acl::Acl,
-    remote::{AttributeSource, CreateResult, DirectoryChange, OpenPin, WccData},
+    remote::{CreateResult, DirectoryChange, OpenPin, WccData},
     volume::WriteDone,
 };
 
 use super::{
-    CHUNK, CachedFile, CachedSource,
+    CHUNK, CachedFile, CachedSource, SillyRename,
     data::chunk_length,
-    dir_page::SILLY_RENAME_PREFIX,
-    file::{CarriedContent, Freshness, MutationOutcome, RequestStamp},
+    directory::record_name,
+    file::{CarriedContent, MutationOutcome, RequestStamp},
     for_client,
 };
 
@@ -32,52 +32,6 @@ const COPY_MAX: u64 = 16 << 20;
 
 /// See [`CachedSource::has_current_dentries`].
 const DENTRY_MAX_AGE: Duration = Duration::from_secs(1);
-/// How often the removal of a silly-rename name is retried, which takes about an hour in all.
-const SILLY_REMOVE_RETRIES: u32 = 120;
-
-/// The hidden name of a file that was removed while open, which keeps the file usable.
-#[derive(Debug)]
-pub struct SillyRename {
-    source: Arc<CachedSource>,
-    dir: Arc<CachedFile>,
-    name: Bytes,
-    user: Credentials,
-}
-
-impl OpenPin for SillyRename {
-    fn holds(&self) -> bool {
-        true
-    }
-}
-
-impl SillyRename {
-    /// Removes the name, as dropping the value does.
-    pub fn remove(self) {}
-}
-
-/// Removes the name in the background. If the node stops first, a `.nfs.forebay-…` file remains, as after the crash of
-/// a Linux client.
-impl Drop for SillyRename {
-    fn drop(&mut self) {
-        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        let (source, dir) = (self.source.clone(), self.dir.clone());
-        let (name, user) = (self.name.clone(), self.user.clone());
-        runtime.spawn(async move {
-            let mut removed = source.remove(&user, &dir, &name, false).await;
-            for attempt in 0..SILLY_REMOVE_RETRIES {
-                if !matches!(removed, Err(SourceError::Unavailable)) {
-                    break;
-                }
-                tokio::time::sleep(Duration::from_secs(1 << attempt.min(5))).await;
-                removed = source.remove(&user, &dir, &name, false).await;
-            }
-            if let Err(error) = removed {
-                let name = String::from_utf8_lossy(&name).into_owned();
-                tracing::warn!(%error, name, "cannot remove a silly-renamed file at the source");
-            }
-        });
-    }
-}
 
 /// A mutation of one object in flight. If it is dropped without [`Mutation::end`], its outcome counts as unknown.
 struct Mutation<'a> {
@@ -93,8 +47,8 @@ struct Mutation<'a> {
 impl<'a> Mutation<'a> {
     fn begin(source: &'a CachedSource, file: &'a CachedFile) -> Self {
         let mut state = file.state();
-        // Content from before this node became the file owner must not be carried over.
-        source.attributes.renew_if_new_owner(file, &mut state);
+        // Content that may lack an earlier mutation must not be carried over.
+        source.attributes.renew_if_missed(file, &mut state);
         // Numbered under the lock, so that the later of two mutations of an object has the higher number.
         let ticket = source.attributes.next_mutation_seq();
         state.begin_mutation(ticket);
@@ -134,6 +88,11 @@ impl<'a> Mutation<'a> {
         let epoch = self.source.attributes.next_mutation_seq();
         let (nonce, policy) = (self.source.attributes.next_nonce(), self.source.policy());
         state.end_mutation(MutationOutcome { after, began: self.began, epoch, carried, is_exclusive }, nonce, &policy);
+        // A new or removed link changes only the link count, which is not worth a message to every node.
+        let horizons = &self.source.attributes.horizons;
+        if after.map_or(horizons.is_overlapping(), |after| horizons.may_have_aliases(after)) {
+            self.source.repair.expire_aliases(state.attributes.fileid);
+        }
     }
 }
 
@@ -216,15 +175,13 @@ impl CachedSource {
         self.context.remote.open_to_write(&for_client(user), &file.id()).await
     }
 
-    /// Sends COMMIT to the source and returns its write verifier. A standalone node caches the returned attributes.
+    /// Sends COMMIT to the source and returns its write verifier.
     pub async fn commit(&self, user: &Credentials, file: &CachedFile) -> Result<u64, SourceError> {
         let stamp = self.attributes.stamp_request();
         let committed = self.context.remote.commit(&for_client(user), &file.id()).await;
         let committed = committed.map_err(|error| self.attributes.mark_if_stale(file, error))?;
-        // This saves the revalidation that overlapping WRITEs would need. In a cluster the file owner revalidates.
-        if self.context.cluster.is_none() {
-            self.attributes.observe(file, &mut file.state(), (&committed.attributes, stamp), &AttributeSource::Source);
-        }
+        // This saves the revalidation that overlapping WRITEs would need.
+        self.attributes.observe_as_owner(file, &committed.attributes, stamp);
         Ok(committed.verifier)
     }
 
@@ -270,6 +227,7 @@ impl CachedSource {
         exclusive: bool,
         set: &SetAttributes,
     ) -> Result<(Arc<CachedFile>, bool, DirectoryChange), SourceError> {
+        let set = &*self.for_new_entry(user, dir, set).await?;
         let mutation = Mutation::begin(self, dir);
         let stamp = self.attributes.stamp_request();
         let created = self.context.remote.create(&for_client(user), &dir.id(), name, exclusive, set).await;
@@ -287,6 +245,7 @@ impl CachedSource {
         object: &NewObject,
         set: &SetAttributes,
     ) -> Result<(Arc<CachedFile>, DirectoryChange), SourceError> {
+        let set = &*self.for_new_entry(user, dir, set).await?;
         let mutation = Mutation::begin(self, dir);
         let stamp = self.attributes.stamp_request();
         let created = self.context.remote.make(&for_client(user), &dir.id(), name, object, set).await;
@@ -304,6 +263,7 @@ impl CachedSource {
         stamp: RequestStamp,
     ) -> Arc<CachedFile> {
         let file = self.data.admit_object(user, &created.object, None, stamp).await;
+        record_name(&file, (mutation.file, name), stamp);
         self.end_directory(mutation, &created.directory, &[(name, Some(file.key()))]);
         file
     }
@@ -315,7 +275,10 @@ impl CachedSource {
         let (after, has_attributes) = {
             let mut state = dir.state();
             if is_exclusive {
-                names.iter().for_each(|(name, key)| state.set_name(name, *key));
+                for (name, key) in names {
+                    state.remove_spellings(name);
+                    state.set_name(name, *key);
+                }
             }
             let cached = FileAttributes { change: dir_change.after, ..state.attributes.clone() };
             (dir_change.attributes.clone().unwrap_or(cached), dir_change.attributes.is_some())
@@ -382,73 +345,12 @@ impl CachedSource {
         }
     }
 
-    /// Silly-renames a file.
-    async fn silly_rename(
-        self: &Arc<Self>,
-        user: &Credentials,
-        dir: &Arc<CachedFile>,
-        name: &[u8],
-    ) -> Result<(DirectoryChange, Option<SillyRename>), SourceError> {
-        let silly_name = self.silly_name();
-        let file = self.cached_object(dir, name);
-        if let Some(root) = self.silly_rename_dir(user, dir, file.as_deref()).await
-            && let Ok((change, _, _)) = self.rename(user, (dir, name), (&root, &silly_name), None).await
-        {
-            return Ok((change, Some(self.silly_guard(&root, silly_name, user))));
-        }
-        let (change, _, _) = self.rename(user, (dir, name), (dir, &silly_name), None).await?;
-        Ok((change, Some(self.silly_guard(dir, silly_name, user))))
-    }
-
-    /// The export's root, if a silly-renamed file may move there, where it does not block the removal of its directory.
-    /// That requires that every user who can reach the root can also reach `dir`, and that the user may remove the file
-    /// from the root later.
-    async fn silly_rename_dir(
-        &self,
-        user: &Credentials,
-        dir: &Arc<CachedFile>,
-        file: Option<&CachedFile>,
-    ) -> Option<Arc<CachedFile>> {
-        const DEPTH_MAX: usize = 64;
-        const STICKY: u32 = 0o1000;
-        let root = self.root_now().filter(|root| !Arc::ptr_eq(root, dir) && root.fsid() == dir.fsid())?;
-        let (mode, owner) = {
-            let state = root.state();
-            (state.attributes.mode, state.attributes.uid)
-        };
-        let owns = |uid| user.uid == 0 || user.uid == uid;
-        if mode & STICKY != 0 && !owns(owner) && !owns(file?.state().attributes.uid) {
-            return None;
-        }
-        let mut ancestor = dir.clone();
-        for _ in 0..DEPTH_MAX {
-            if ancestor.state().attributes.mode & 0o001 == 0 {
-                return None;
-            }
-            match self.parent(user, &ancestor).await.ok()? {
-                Some(parent) if !Arc::ptr_eq(&parent, &root) => ancestor = parent,
-                _ => return Some(root),
-            }
-        }
-        None
-    }
-
-    fn silly_name(&self) -> Bytes {
-        let mut name = SILLY_RENAME_PREFIX.to_vec();
-        name.extend_from_slice(uuid::Uuid::new_v4().simple().to_string().as_bytes());
-        name.into()
-    }
-
-    fn silly_guard(self: &Arc<Self>, dir: &Arc<CachedFile>, name: Bytes, user: &Credentials) -> SillyRename {
-        SillyRename { source: self.clone(), dir: dir.clone(), name, user: user.clone() }
-    }
-
     /// Whether the directory was validated so recently that a dentry is as good as a lookup at the source.
     fn has_current_dentries(&self, dir: &CachedFile) -> bool {
         dir.state().asked.is_some_and(|validated| validated.elapsed() < DENTRY_MAX_AGE)
     }
 
-    fn cached_object(&self, dir: &CachedFile, name: &[u8]) -> Option<Arc<CachedFile>> {
+    pub(crate) fn cached_object(&self, dir: &CachedFile, name: &[u8]) -> Option<Arc<CachedFile>> {
         let key = dir.state().name(name)??;
         self.attributes.table.get(key)
     }
@@ -499,15 +401,13 @@ impl CachedSource {
         let key = moved.as_ref().map(|file| file.key()).filter(|_| are_unchanged);
         // RENAME does nothing if both names are links to one object.
         let is_same_object = key.is_some() && key == replaced.as_ref().map(|file| file.key());
-        match key {
-            Some(key) => {
-                from.state().set_name(old, is_same_object.then_some(key));
-                to.state().set_name(new, Some(key));
-            }
-            None => {
-                from.state().remove_name(old);
-                to.state().remove_name(new);
-            }
+        from.state().remove_spellings(old);
+        if let Some(key) = key {
+            from.state().set_name(old, is_same_object.then_some(key));
+        }
+        to.state().remove_spellings(new);
+        if key.is_some() {
+            to.state().set_name(new, key);
         }
         self.end_directory(from_mutation, &from_change, &[]);
         if let Some(to_mutation) = to_mutation {
@@ -515,48 +415,6 @@ impl CachedSource {
         }
         file_mutations.into_iter().flatten().for_each(|mutation| mutation.end(None, None));
         Ok((from_change, to_change, silly))
-    }
-
-    /// The target of a symbolic link.
-    pub async fn read_link(&self, user: &Credentials, link: &CachedFile) -> Result<Bytes, SourceError> {
-        if link.kind() != FileKind::Symlink {
-            return Err(SourceError::Errno(libc::EINVAL));
-        }
-        // The target is dropped when the link's attributes change.
-        if let Some(target) = self.cached_link(link) {
-            return Ok(target);
-        }
-        let target = self
-            .context
-            .remote
-            .read_link(&for_client(user), &link.id())
-            .await
-            .map_err(|e| self.attributes.mark_if_stale(link, e))?;
-        link.state().cold_mut().link = Some(target.clone());
-        Ok(target)
-    }
-
-    fn cached_link(&self, link: &CachedFile) -> Option<Bytes> {
-        let state = link.state();
-        if state.gone { None } else { state.cold()?.link.clone() }
-    }
-
-    /// The offset of the next data or hole. If the source does not support SEEK, the whole file counts as data.
-    pub async fn seek(
-        self: &Arc<Self>,
-        user: &Credentials,
-        file: &Arc<CachedFile>,
-        offset: u64,
-        what: SeekWhat,
-    ) -> Result<Option<u64>, SourceError> {
-        match self.context.remote.seek(&for_client(user), &file.id(), offset, what).await {
-            Err(SourceError::UNSUPPORTED) => {
-                let size = self.attributes.revalidate(user, file, Freshness::Timeout).await?.size;
-                let found = if what == SeekWhat::Data { offset } else { size };
-                Ok((offset < size).then_some(found))
-            }
-            other => other,
-        }
     }
 
     /// Allocates space, or deallocates it if `punch` is set.
@@ -575,12 +433,27 @@ impl CachedSource {
 
     /// Clones a range at the source. Each file is given with an offset.
     pub(crate) async fn clone_range(
-        &self,
+        self: &Arc<Self>,
         user: &Credentials,
-        (from, offset): (&CachedFile, u64),
-        (to, at): (&CachedFile, u64),
+        (from, offset): (&Arc<CachedFile>, u64),
+        (to, at): (&Arc<CachedFile>, u64),
         length: u64,
     ) -> Result<(), SourceError> {
+        // The client has chosen the range by the cached version, which the source may no longer have.
+        if length > 0 && !self.is_version_at_source(user, from).await? {
+            let mut done = 0;
+            while done < length {
+                match self
+                    .copy(user, (from, offset.saturating_add(done)), (to, at.saturating_add(done)), length - done)
+                    .await?
+                    .0
+                {
+                    0 => return Err(SourceError::Errno(libc::EINVAL)),
+                    copied => done += copied,
+                }
+            }
+            return self.commit(user, to).await.map(drop);
+        }
         let mutation = Mutation::begin(self, to);
         // A stale error does not identify the object, so neither is marked as gone.
         let wcc =
@@ -592,6 +465,9 @@ impl CachedSource {
     pub(crate) async fn set_acl(&self, user: &Credentials, file: &CachedFile, acl: &Acl) -> Result<(), SourceError> {
         let mutation = Mutation::begin(self, file);
         let wcc = self.context.remote.set_acl(&for_client(user), &file.id(), acl).await;
+        if file.kind() == FileKind::Directory {
+            file.state().cold_mut().has_default_acl = None;
+        }
         self.end_attributes(mutation, wcc, false).map(drop)
     }
 
@@ -627,16 +503,6 @@ impl CachedSource {
             }
         }
         Ok((copied, verifier))
-    }
-
-    /// Fetches the value of an extended attribute, which is never cached.
-    pub async fn xattr_get(&self, user: &Credentials, file: &CachedFile, name: &[u8]) -> Result<Bytes, SourceError> {
-        self.context.remote.xattr_get(&for_client(user), &file.id(), name).await
-    }
-
-    /// Fetches the names of the extended attributes, which are never cached.
-    pub async fn xattr_list(&self, user: &Credentials, file: &CachedFile) -> Result<Vec<Bytes>, SourceError> {
-        self.context.remote.xattr_list(&for_client(user), &file.id()).await
     }
 
     /// Sets an extended attribute.

@@ -49,6 +49,8 @@ pub enum Topic {
     Administration = 14,
     /// The handover of floating addresses, and their lists of connections.
     Addresses = 15,
+    /// The expiry of cached metadata on all nodes.
+    Expiry = 16,
 }
 
 /// Why a call returned no response.

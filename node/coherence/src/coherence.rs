@@ -39,7 +39,7 @@ use tokio_util::sync::CancellationToken;
 use self::delegation::{Registry, RingTransition};
 pub(super) use super::messages::RPC_TIMEOUT;
 use super::{
-    DRIFT_MS, Grant, GrantHolder, GrantRequest, Heartbeat, Owner, RingHistory, TICK_MS,
+    DRIFT_MS, Expiry, Grant, GrantHolder, GrantRequest, Heartbeat, Owner, RingHistory, TICK_MS,
     messages::{FileRequest, Message, NameResolution, Response},
     remote_intent::{INTENT_TIMEOUT, RemoteIntent, RemoteIntentId, RemoteIntentRequest},
 };
@@ -85,6 +85,12 @@ pub trait ExportCache: Send + Sync {
         true
     }
 
+    /// Makes the metadata in `scope` that was requested until now need a revalidation.
+    fn expire(&self, _scope: Expiry) {}
+
+    /// A peer has found that an object which this node owns no longer exists. Returns once no node resolves a name to it.
+    async fn repair_names(&self, _object: FileKey) {}
+
     /// Resolves names in a directory from the cache.
     fn names(&self, dir: &ObjectId, names: &[Bytes]) -> Vec<NameResolution>;
 
@@ -126,6 +132,7 @@ pub struct Coherence {
     registry: Registry,
     /// Permits for reports of source versions that are repeated in the background.
     pub(super) repeated_reports: Arc<tokio::sync::Semaphore>,
+    pub(super) missed_expiries: crate::expiry_scope::Missed,
     pub(super) stop: CancellationToken,
 }
 
@@ -182,6 +189,7 @@ impl Coherence {
             invalidations: AtomicU64::new(0),
             registry: Registry::new(first_number),
             repeated_reports: Arc::new(tokio::sync::Semaphore::new(REPEATED_REPORTS_MAX)),
+            missed_expiries: Default::default(),
             stop: CancellationToken::new(),
         })
     }
@@ -194,6 +202,7 @@ impl Coherence {
         }
         cluster.register(Topic::Kept, coherence.delegation_handler());
         cluster.register(Topic::Invalidation, coherence.invalidation_handler());
+        cluster.register(Topic::Expiry, coherence.expiry_handler());
         // Last, because peers take a node that serves only this topic for one of an earlier release.
         cluster.register(Topic::Files, Arc::new(FilesHandler(coherence.clone())));
         let (runner, guard) = (coherence.clone(), CloseOnDrop(coherence.clone()));

@@ -17,6 +17,8 @@
 
 pub mod coherence;
 mod compat;
+mod expiry;
+mod expiry_scope;
 mod holder;
 pub mod intent;
 mod invalidation;
@@ -34,6 +36,7 @@ mod writer;
 
 #[doc(hidden)]
 pub use compat::root::*;
+pub use expiry_scope::Expiry;
 pub use forebay_cluster::{DRIFT_MS, PEER_LEASE_MS};
 pub use holder::{GrantGeneration, GrantHolder, GrantRequest};
 pub use invalidation::SourceVersion;

@@ -31,6 +31,10 @@ impl Responder for Answers {
                 to_value(started.map(|lines| self.remote_jobs.add(lines)).map_err(|refusal| refusal.1))
             }
             Query::PollJob { id } => to_value(self.remote_jobs.poll(id).await),
+            Query::Refresh { exports, is_last } => {
+                super::refresh::on_this_node(admin, &exports, is_last).await;
+                Ok(Value::Null)
+            }
             Query::CancelJob { id } => {
                 self.remote_jobs.cancel(id);
                 Ok(Value::Null)

@@ -45,7 +45,7 @@ pub const HEADER: &str = "x-forebay";
 /// Maximum paths per request.
 pub const PATHS_MAX: usize = 1024;
 /// Paths of a request that the log names.
-const PATHS_LOGGED: usize = 4;
+pub(super) const PATHS_LOGGED: usize = 4;
 /// Maximum concurrent jobs. Each may be fetching a whole tree.
 const JOBS_MAX: usize = 4;
 /// The message of a node that has no room for another job begins with this.
@@ -314,6 +314,11 @@ fn glob(text: &str) -> Result<GlobMatcher, Refusal> {
     glob.map(|glob| glob.compile_matcher()).map_err(|error| Refusal(StatusCode::BAD_REQUEST, format!("match: {error}")))
 }
 
+/// Fails with the reason if a path is in no cached export.
+pub(super) fn check_path(exports: &[Arc<Export>], path: &str) -> Result<(), Refusal> {
+    resolve(exports, path).map(drop)
+}
+
 /// Finds the export whose name is the longest prefix of `path`.
 fn resolve(exports: &[Arc<Export>], path: &str) -> Result<ResolvedPath, Refusal> {
     let relative_to = |export: &Export| {
@@ -390,9 +395,10 @@ async fn report(job: &Job) {
 /// Runs the job on each path in turn and sends that path's totals, stopping if the receiver is gone. Flushes the cache
 /// after a warm, pin or unpin job.
 async fn process_paths(job: &Job, tracker: &progress::Progress) {
+    let began = Instant::now();
     for path in &job.paths {
         let before = tracker.now().0;
-        match target(job, path).await {
+        match target(job, path, began).await {
             Ok(target) => process_target(job, &target.select(job.selection.clone()), tracker).await,
             Err(reason) => tracker.fail(path.label.clone(), reason),
         }
@@ -409,8 +415,8 @@ async fn process_paths(job: &Job, tracker: &progress::Progress) {
     }
 }
 
-async fn target(job: &Job, path: &ResolvedPath) -> Result<Target, String> {
-    let found = path.source.resolve_path(&path.user, path.relative.as_bytes()).await;
+async fn target(job: &Job, path: &ResolvedPath, began: Instant) -> Result<Target, String> {
+    let found = path.source.resolve_path_since(&path.user, path.relative.as_bytes(), began).await;
     let (top, ancestors) = found.map_err(|error| error.to_string())?;
     let name = path.relative.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
     Ok(Target {

@@ -17,6 +17,7 @@ use super::{
     cluster_jobs::{self, ClusterLine, ExtraLine},
     jobs::{self, pins},
     query::Queries,
+    refresh,
 };
 
 #[derive(Debug, Default, Deserialize)]
@@ -52,6 +53,17 @@ async fn handle(
 ) -> Result<Response, Refusal> {
     let admin = &queries.admin;
     admin.access.authorize(&headers)?;
+    // The walk finds only what the paths lead to now. A refresh covers what they led to, and the delegations.
+    if let Some(exports) = (verb == Verb::Evict && task.selection(verb).is_ok())
+        .then(|| refresh::exports_of(admin, &task.request.paths).ok())
+        .flatten()
+    {
+        match scope {
+            Scope::Node => refresh::on_this_node(admin, &exports, true).await,
+            // The eviction reports the nodes that do not respond.
+            Scope::Cluster => drop(refresh::on_all_nodes(&queries, exports).await),
+        }
+    }
     if scope == Scope::Node {
         return queries.jobs.respond(verb, task);
     }

@@ -234,7 +234,9 @@ async fn find_key(exports: &Exports, name: &str) -> Result<String, Refusal> {
 async fn record_to_add(exports: &Exports, change: &Change) -> Result<(String, ExportRecord), Refusal> {
     let invalid = |error: crate::config::ConfigError| Refusal(StatusCode::BAD_REQUEST, error.0);
     let source = change.source.as_deref().unwrap_or_default();
-    let config = ExportConfig::new(&change.name, source, change.options.iter().map(String::as_str)).map_err(invalid)?;
+    let mut config =
+        ExportConfig::new(&change.name, source, change.options.iter().map(String::as_str)).map_err(invalid)?;
+    exports.keep_spelling(&mut config);
     refuse_local(std::slice::from_ref(&config)).map_err(invalid)?;
     let is_configured = |all: &Table| all.export(&config.key()).is_some_and(|record| table::origin(record).is_none());
     if read_table(exports, is_configured).await? {

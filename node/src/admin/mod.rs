@@ -27,6 +27,7 @@ mod peer_handler;
 pub(crate) mod problems;
 mod process_metrics;
 pub(crate) mod query;
+pub(crate) mod refresh;
 mod remote_jobs;
 pub(crate) mod starting;
 /// The NFS server's metrics, and the metric types.
@@ -187,6 +188,7 @@ pub async fn serve(listener: TcpListener, state: AdminState, stop: CancellationT
         .merge(live::routes(live.clone()))
         .merge(exports::routes(state))
         .merge(cache_routes::routes(queries.clone()))
+        .merge(refresh::routes(queries.clone()))
         .merge(operations)
         .layer(axum::middleware::from_fn(audit::log));
     let service = axum::serve(listener, router.into_make_service_with_connect_info::<SocketAddr>())

@@ -66,6 +66,11 @@ pub(super) enum Query {
     PollJob {
         id: u64,
     },
+    /// One pass of a refresh.
+    Refresh {
+        exports: std::collections::BTreeSet<String>,
+        is_last: bool,
+    },
 }
 
 impl Rpc for Query {

@@ -50,12 +50,12 @@ pub fn show(arguments: &ShowArguments) -> anyhow::Result<()> {
             (_, "required", None) => "no: the node requires TLS (xprtsec=tls)".into(),
             (_, "" | "off", Some(_)) => "no: TLS is off on this node (--tls-certificate)".into(),
             _ => {
-                let options = export.options.iter().map(String::as_str);
-                describe_access(
-                    &ExportConfig::new(&export.name, &export.source, options)?.options,
-                    *client,
-                    identity.as_ref(),
-                )
+                // A derived export's options end with its origin.
+                let options = export.options.iter().map(String::as_str).filter(|option| !option.starts_with('('));
+                let config = ExportConfig::new(&export.name, &export.source, options)?;
+                let applies = |rule: &ExportOptions| rule.deny_reason(*client, None) != Some(DenyReason::Network);
+                let rule = config.client_rules().into_iter().find(applies).unwrap_or(config.options);
+                describe_access(&rule, *client, identity.as_ref())
             }
         };
         verdicts.push((export.name.clone(), verdict));

@@ -36,15 +36,33 @@ const LINE_MAX: u64 = 4 << 20;
 /// Response lines that are buffered before they are shown.
 const BUFFERED_LINES: usize = 256;
 
-/// The files to act on, and the node to contact.
+/// The paths to act on.
 #[derive(Debug, clap::Args)]
-pub struct Files {
+#[group(id = "path_arguments")]
+pub(super) struct Paths {
     /// Files and directories as clients see them: /EXPORT/path/inside.
     #[arg(required_unless_present = "files_from", value_name = "PATH")]
     paths: Vec<String>,
     /// Read more paths from this file, one on each line; - is standard input.
     #[arg(long, value_name = "FILE")]
     files_from: Option<std::path::PathBuf>,
+}
+
+impl Paths {
+    /// The paths of the arguments and of the list.
+    pub(super) fn all(&self) -> anyhow::Result<Vec<String>> {
+        let mut paths = self.paths.clone();
+        paths.extend(self.files_from.as_deref().map(read_paths).transpose()?.unwrap_or_default());
+        anyhow::ensure!(!paths.is_empty(), "the list of paths is empty");
+        Ok(paths)
+    }
+}
+
+/// The files to act on, and the node to contact.
+#[derive(Debug, clap::Args)]
+pub struct Files {
+    #[command(flatten)]
+    paths: Paths,
     /// Only files whose path below PATH matches: `*`, `?` and `[…]` within a name, `**` across names.
     #[arg(long = "match", value_name = "GLOB")]
     pattern: Option<String>,
@@ -58,15 +76,11 @@ pub struct Files {
 impl Files {
     /// A request for these paths.
     pub fn request(&self) -> Request {
-        Request { paths: self.paths.clone(), r#match: self.pattern.clone(), ..Request::default() }
+        Request { paths: self.paths.paths.clone(), r#match: self.pattern.clone(), ..Request::default() }
     }
 
-    /// The paths of the arguments and of the list.
     pub(super) fn all_paths(&self) -> anyhow::Result<Vec<String>> {
-        let mut paths = self.paths.clone();
-        paths.extend(self.files_from.as_deref().map(read_paths).transpose()?.unwrap_or_default());
-        anyhow::ensure!(!paths.is_empty(), "the list of paths is empty");
-        Ok(paths)
+        self.paths.all()
     }
 }
 

@@ -20,6 +20,7 @@ mod node;
 mod nodes;
 mod pin;
 mod probe;
+mod refresh;
 mod reload;
 mod serve;
 mod signals;
@@ -100,6 +101,8 @@ pub enum Command {
     Jobs(jobs::Arguments),
     /// List the floating addresses and the nodes that hold them.
     Addresses(addresses::Arguments),
+    /// Make all nodes see changes that were made at the file server.
+    Refresh(refresh::Arguments),
 }
 
 /// Runs a command.
@@ -112,6 +115,7 @@ pub fn main(command: Command) -> ExitCode {
         Command::Warm(arguments) => warm::run(&arguments),
         Command::Check(arguments) => check::run(&arguments),
         Command::Evict(arguments) => evict::run(&arguments),
+        Command::Refresh(arguments) => refresh::run(&arguments),
         Command::Export(arguments) => export::run(&arguments),
         Command::Drain(arguments) => drain::run(&arguments),
         Command::Pin(arguments) => pin::pin(&arguments),

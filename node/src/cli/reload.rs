@@ -16,7 +16,17 @@ pub(super) fn reload(
         Ok(resolved) => resolved,
         Err(error) => return tracing::error!(%error, "cannot reload the configuration; nothing was changed"),
     };
-    check::warnings(&config).iter().for_each(|warning| tracing::warn!("{warning}"));
+    // Such a source is a mistake, and replacing an export makes its clients' filehandles stale.
+    let is_new = |export: &&crate::config::ExportConfig| !running.0.exports.iter().any(|old| old.url == export.url);
+    if let Some(error) =
+        config.exports.iter().filter(is_new).flat_map(crate::config::spelling::source_ambiguities).next()
+    {
+        return tracing::error!(%error, "cannot reload the configuration; nothing was changed");
+    }
+    check::warnings(&config)
+        .into_iter()
+        .chain(check::cautions(&config))
+        .for_each(|warning| tracing::warn!("{warning}"));
     let changed = check::changed(running, (&config, &interop));
     if !changed.is_empty() {
         tracing::warn!(settings = changed.join(", "), "these changes take effect only after a restart");

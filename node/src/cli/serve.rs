@@ -242,7 +242,10 @@ impl Arguments {
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     super::log("info", arguments.log_format);
     let (config, interop) = arguments.resolve()?;
-    check::warnings(&config).iter().for_each(|warning| tracing::warn!("{warning}"));
+    check::warnings(&config)
+        .into_iter()
+        .chain(check::cautions(&config))
+        .for_each(|warning| tracing::warn!("{warning}"));
     raise_file_limit();
     // Drop the capability before any thread starts, so that quotas and reserved blocks apply to clients' writes.
     if let Err(error) = source::local::drop_resource_capability() {

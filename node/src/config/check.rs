@@ -83,9 +83,16 @@ fn export_errors(text: &str, table: &DeTable<'_>, first_line: usize) -> Vec<(usi
     errors
 }
 
+/// What may be meant, but gives more access than most sites want.
+pub(crate) fn cautions(config: &Config) -> impl Iterator<Item = String> {
+    let open = config.exports.iter().filter_map(|export| export.open_rule_warning());
+    open.map(|why| format!("{why}; name a client network such as 10.0.0.0/8, or set follow_clients=on"))
+}
+
 /// What a node starts with, although it is probably a mistake.
 pub(crate) fn warnings(config: &Config) -> Vec<String> {
     let mut found: Vec<_> = config.exports.iter().flat_map(spelling::ambiguities).collect();
+
     if let Some(store) = config.cache.store.as_deref().filter(|store| !store.exists()) {
         if is_device_path(store) {
             found.push(format!("cache: no such block device: {}; `lsblk` lists the devices", store.display()));

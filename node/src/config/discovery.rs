@@ -5,7 +5,7 @@ use forebay_vfs::units;
 use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
 
 /// The options that only a rule has.
-pub(crate) const RULE_OPTIONS: [&str; 4] = ["discover=", "include=", "exclude=", "rescan="];
+pub(crate) const RULE_OPTIONS: [&str; 5] = ["discover=", "include=", "exclude=", "rescan=", "follow_clients="];
 const DEFAULT_RESCAN: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
@@ -13,6 +13,8 @@ pub(crate) struct Rule {
     include: GlobSet,
     exclude: GlobSet,
     pub rescan: Duration,
+    /// A discovered export admits only the clients that the server lists for it.
+    pub follows_clients: bool,
 }
 
 pub(crate) fn is_rule_option(option: &str) -> bool {
@@ -51,7 +53,13 @@ impl Rule {
         if rescan.is_some_and(|time| !(1..=86_400).contains(&time.as_secs())) {
             return Err("rescan: expected 1s to 24h".into());
         }
+        let follows_clients = match values("follow_clients=").next_back() {
+            Some("on") => true,
+            None | Some("off") => false,
+            Some(other) => return Err(format!("follow_clients={other}: expected on or off")),
+        };
         Ok(Some(Self {
+            follows_clients,
             include: globs("include=")?,
             exclude: globs("exclude=")?,
             rescan: rescan.unwrap_or(DEFAULT_RESCAN),

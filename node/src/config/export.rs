@@ -7,10 +7,10 @@ use forebay_meta::state::Feature;
 use forebay_server::files::{Delegations, ExportOptions, Squash};
 use forebay_sources::budget::BudgetMode;
 use forebay_vfs::units;
-use ipnet::IpNet;
 
 use super::{
     ConfigError,
+    client_rules::{self, ClientRule, network},
     discovery::{RULE_OPTIONS, Rule, is_rule_option},
     suggest,
 };
@@ -171,6 +171,15 @@ impl ExportConfig {
         Rule::parse(&self.given).ok().flatten()
     }
 
+    /// The warning for a discovery rule that admits every client.
+    pub(crate) fn open_rule_warning(&self) -> Option<String> {
+        let is_open = self.options.clients.is_empty()
+            && self.options.certificates.is_empty()
+            && self.rules().iter().any(|rule| rule.security.accepts_sys());
+        (is_open && self.rule().is_some_and(|rule| !rule.follows_clients))
+            .then(|| format!("the discovery rule for {} serves every export that it finds to every client", self.url))
+    }
+
     /// Whether the operator has declared that the source enforces no quotas.
     pub(crate) fn has_no_quotas(&self) -> bool {
         self.value_of("source_quotas") == Some("none")
@@ -194,8 +203,29 @@ impl ExportConfig {
             ("source_quotas=", Feature::SourceQuotas),
             ("prefetch=", Feature::PrefetchOption),
             ("policy=read-mostly", Feature::ReadMostlyName),
+            ("follow_clients=", Feature::ClientRules),
         ];
-        gated.into_iter().filter(|(prefix, _)| self.given.iter().any(|option| option.starts_with(prefix)))
+        let has_rules = self.given.iter().any(|option| ClientRule::parse(option).is_some());
+        let rules = has_rules.then_some(("NETWORK(OPTIONS)", Feature::ClientRules));
+        gated.into_iter().filter(|(prefix, _)| self.given.iter().any(|option| option.starts_with(prefix))).chain(rules)
+    }
+
+    /// The options of each client network, if they differ. The first that includes a client applies to it.
+    pub(crate) fn client_rules(&self) -> Vec<ExportOptions> {
+        self.parse_rules(&client_rules::split(&self.given).1).unwrap_or_default()
+    }
+
+    /// As [`ExportConfig::client_rules`], or else the options of all clients.
+    pub(crate) fn rules(&self) -> Vec<ExportOptions> {
+        Some(self.client_rules()).filter(|rules| !rules.is_empty()).unwrap_or_else(|| vec![self.options.clone()])
+    }
+
+    fn parse_rules(&self, rules: &[ClientRule]) -> Result<Vec<ExportOptions>, String> {
+        let parse = |rule: &ClientRule| {
+            let mut options = ExportOptions { clients: rule.network.into_iter().collect(), ..self.options.clone() };
+            rule.options.iter().try_for_each(|option| plain_option(&mut options, option).map(drop)).map(|()| options)
+        };
+        rules.iter().map(parse).collect()
     }
 
     /// The value of an option's last occurrence.
@@ -219,22 +249,42 @@ impl ExportConfig {
             return Err(invalid("a component of the name is longer than 255 bytes or contains a NUL"));
         }
         let source = SourceConfig::parse(url).map_err(|what| invalid(&format!("source `{url}`: {what}")))?;
-        let given: Vec<&str> = options.collect();
+        let given =
+            client_rules::stored(&options.map(str::to_owned).collect::<Vec<_>>()).map_err(|what| invalid(&what))?;
+        let (general, rules) = client_rules::split(&given);
         let mut export = Self {
             name: name.to_owned(),
             url: url.to_owned(),
-            given: given.iter().map(|option| (*option).to_owned()).collect(),
+            given,
             source,
             options: ExportOptions::default(),
             network: NetworkOptions::default(),
         };
-        export.apply(&given).map_err(|what| invalid(&what))?;
+        export.apply(&general.iter().map(String::as_str).collect::<Vec<_>>()).map_err(|what| invalid(&what))?;
+        let parsed = export.parse_rules(&rules).map_err(|what| invalid(&what))?;
+        if !parsed.is_empty() {
+            // The export itself admits all the networks, and counts as writable if it is so for one.
+            export.options.clients = rules.iter().map(|rule| rule.network).collect::<Option<_>>().unwrap_or_default();
+            export.options.read_only = parsed.iter().all(|rule| rule.read_only);
+        }
         Ok(export)
     }
 }
 
 impl SourceConfig {
-    fn parse(url: &str) -> Result<Self, String> {
+    /// Whether two URLs are spellings of one source.
+    pub(crate) fn is_same(one: &str, other: &str) -> bool {
+        let normalized = |url| {
+            Self::parse(url).ok().map(|source| match source {
+                Self::Nfs4(server) => Self::Nfs4(server.normalized()),
+                Self::Nfs3(server) => Self::Nfs3(server.normalized()),
+                local => local,
+            })
+        };
+        one == other || normalized(one).is_some_and(|one| Some(one) == normalized(other))
+    }
+
+    pub(crate) fn parse(url: &str) -> Result<Self, String> {
         let expected = "expected file:///path, nfs://host[:port]/path (NFSv4.1 or 4.2) or nfs3://host[:port]/path";
         let (scheme, rest) = url.split_once("://").ok_or_else(|| expected.to_owned())?;
         match scheme {
@@ -247,6 +297,11 @@ impl SourceConfig {
 }
 
 impl Server {
+    /// The same server and path in one spelling. The path has no trailing slash, and so is empty for the root.
+    pub(crate) fn normalized(&self) -> Self {
+        let path = self.path.split('/').filter(|name| !name.is_empty()).flat_map(|name| ["/", name]).collect();
+        Self { host: self.host.to_ascii_lowercase(), port: self.port.filter(|port| *port != 2049), path }
+    }
     /// `host[:port]/path`, `[v6]:port/path`.
     fn parse(text: &str) -> Result<Self, String> {
         let slash = text.find('/').ok_or("the path is missing; expected nfs://filer/export")?;
@@ -467,27 +522,6 @@ fn plain_option(options: &mut ExportOptions, option: &str) -> Result<bool, Strin
     Ok(true)
 }
 
-/// Merges new options into an export's. Each replaces those it conflicts with, and a client network replaces all
-/// earlier networks.
-pub fn changed_options(before: &[String], given: &[String]) -> Vec<String> {
-    let key_of = |option: &str| match option.split_once('=') {
-        Some((key, _)) => key.to_owned(),
-        None => match option {
-            "rw" | "ro" => "access",
-            "sync" | "async" => "sync",
-            "root_squash" | "no_root_squash" | "all_squash" => "squash",
-            network_or_unknown if network(network_or_unknown).is_some() => "clients",
-            unknown => unknown,
-        }
-        .to_owned(),
-    };
-    let changed: Vec<String> = given.iter().map(|option| key_of(option)).collect();
-    let mut after: Vec<String> = before.iter().filter(|option| !changed.contains(&key_of(option))).cloned().collect();
-    // New options go last, so that they override overlapping ones, as `actimeo=` does `acregmin=`.
-    after.extend_from_slice(given);
-    after
-}
-
 fn bad_network(value: &str) -> String {
     format!("clients={value}: expected an address or a network, such as 10.1.2.3, 10.0.0.0/8 or fd00::/8")
 }
@@ -501,10 +535,6 @@ fn certificate_name(value: &str) -> Result<String, String> {
         return Err(format!("certificate={value}: expected a name, such as render1.farm.example or *.farm.example"));
     }
     Ok(value.to_ascii_lowercase())
-}
-
-fn network(text: &str) -> Option<IpNet> {
-    text.parse::<IpNet>().ok().or_else(|| text.parse::<std::net::IpAddr>().ok().map(IpNet::from))
 }
 
 /// `%2C` and the like, so that a path may hold a comma.
@@ -528,6 +558,7 @@ fn percent_decode(text: &str) -> Result<PathBuf, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::changed_options;
 
     fn export(text: &str) -> Result<ExportConfig, String> {
         text.parse().map_err(|error: ConfigError| error.0)

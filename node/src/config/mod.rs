@@ -17,6 +17,7 @@ mod addresses;
 mod admin;
 mod backup;
 pub(crate) mod check;
+pub(crate) mod client_rules;
 mod cluster;
 pub(crate) mod discovery;
 mod export;
@@ -29,9 +30,10 @@ mod trace;
 
 pub use admin::{ADMIN_TOKEN_VARIABLE, admin_token};
 pub use backup::{BackupConfig, BackupFlags};
+pub use client_rules::changed_options;
 pub(crate) use cluster::refuse_local;
 pub use cluster::{ClusterFlags, DEFAULT_CONTROL, DEFAULT_PEER};
-pub use export::{ExportConfig, NetworkOptions, Server, SourceConfig, changed_options};
+pub use export::{ExportConfig, NetworkOptions, Server, SourceConfig};
 pub use forebay_cluster::options::{ClusterConfig, Token};
 pub use forebay_telemetry::trace::export::TraceConfig;
 pub use forebay_vfs::units;
@@ -364,13 +366,20 @@ impl Config {
             return Err(ConfigError(format!("no exports configured; add one, for example {example}")));
         }
         let keytab = flags.keytab.or(file.keytab);
-        if let (None, Some(export)) =
-            (&keytab, exports.iter().find(|candidate| !candidate.options.security.accepts_sys()))
-        {
+        if let (None, Some(export)) = (
+            &keytab,
+            exports.iter().find(|candidate| candidate.rules().iter().any(|rule| !rule.security.accepts_sys())),
+        ) {
             let name = &export.name;
             return Err(ConfigError(format!(
                 "export {name} requires Kerberos, but this node has no keytab: use --keytab FILE"
             )));
+        }
+        let nfs3 = on_or_off("nfs3", flags.nfs3.or(file.nfs3).as_deref())?;
+        if !nfs3 && cluster.as_ref().is_some_and(|cluster| cluster.clients.is_some()) {
+            return Err(ConfigError(
+                "--client-address enables pNFS, whose reads use NFSv3: remove it, or remove --nfs3 off".into(),
+            ));
         }
         Ok(Self {
             keytab,
@@ -381,7 +390,7 @@ impl Config {
             lease: Duration::from_secs(lease.into()),
             grace: Duration::from_secs(grace.into()),
             slots,
-            nfs3: on_or_off("nfs3", flags.nfs3.or(file.nfs3).as_deref())?,
+            nfs3,
             delegations: match flags.delegations.or(file.delegations) {
                 Some(limit) => limit.parse().map_err(ConfigError)?,
                 None => Delegations::On,

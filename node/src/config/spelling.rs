@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs as _};
 
 use super::{
     ConfigError, ExportConfig,
+    client_rules::{self, ClientRule},
     discovery::{is_rule_option, split_options},
 };
 
@@ -67,37 +68,48 @@ pub(crate) fn export<'a>(
     ExportConfig::new(name, &url, options.iter().map(String::as_str))
 }
 
+/// Each group of options in parentheses becomes one option, a [`ClientRule`].
 pub(crate) fn options<'a>(given: impl Iterator<Item = &'a str>) -> Result<Vec<String>, String> {
-    let (mut options, mut groups, mut is_open) = (Vec::new(), Vec::<Vec<String>>::new(), false);
+    let (mut options, mut open, mut has_wildcard) = (Vec::new(), None::<ClientRule>, false);
     for piece in given.flat_map(split_options) {
         if is_rule_option(piece) {
             options.push(piece.to_owned());
             continue;
         }
         for mut word in piece.split_inclusive(')').map(str::trim).filter(|word| !word.is_empty()) {
-            if let Some((client, first)) = word.split_once('(') {
-                let client = canonical(client)?;
-                // A group for all clients equals no group for a network.
-                groups.push(client.is_none().then(|| "*".to_owned()).into_iter().collect());
-                options.extend(client);
-                (word, is_open) = (first, true);
+            let mut outside = vec![word];
+            if let Some((clients, first)) = word.split_once('(') {
+                // As in exports(5), parentheses after a space apply to all clients.
+                outside = clients.split(char::is_whitespace).collect();
+                let client = canonical(outside.pop().unwrap_or_default())?;
+                let network = client.map(|client| {
+                    client_rules::network(client.strip_prefix("clients=").unwrap_or(&client))
+                        .ok_or(format!("`{client}`: expected a client network, such as 10.0.0.0/8"))
+                });
+                if open.replace(ClientRule { network: network.transpose()?, options: Vec::new() }).is_some() {
+                    return Err("`(` without `)`".into());
+                }
+                word = first;
+            } else if open.is_some() {
+                outside.clear();
+            } else if word.split_whitespace().all(|client| client == "*" || client_rules::network(client).is_some()) {
+                outside = word.split_whitespace().collect();
             }
-            let option = canonical(word.trim_end_matches(')'))?;
-            groups.last_mut().filter(|_| is_open).unwrap_or(&mut options).extend(option);
-            is_open &= !word.ends_with(')');
+            for option in outside {
+                has_wildcard |= option == "*";
+                options.extend(canonical(option)?);
+            }
+            if let Some(rule) = &mut open {
+                rule.options.extend(canonical(word.trim_end_matches(')'))?);
+            }
+            options.extend(open.take_if(|_| word.ends_with(')')).map(|rule| rule.to_string()));
         }
     }
-    groups.iter_mut().for_each(|group| group.sort());
-    groups.dedup();
-    match &groups[..] {
-        _ if is_open => return Err("`(` without `)`".into()),
-        [] => {}
-        [group] => {
-            // As in exports(5), access is read-only by default.
-            options.extend((!group.iter().any(|option| option == "rw" || option == "ro")).then(|| "ro".to_owned()));
-            options.extend(group.iter().filter(|option| *option != "*").cloned());
-        }
-        _ => return Err("all clients of an export have the same options; add a second export for the others".into()),
+    if open.is_some() {
+        return Err("`(` without `)`".into());
+    }
+    if has_wildcard && options.iter().any(|option| ClientRule::parse(option).is_some()) {
+        options.push("*()".into());
     }
     Ok(options)
 }
@@ -130,8 +142,8 @@ fn canonical(option: &str) -> Result<Option<String>, String> {
     Ok(Some(option))
 }
 
-/// What is valid in an export, but probably not what was meant.
-pub(crate) fn ambiguities(export: &ExportConfig) -> Vec<String> {
+/// What is valid in an export's source, but probably not what was meant.
+pub(crate) fn source_ambiguities(export: &ExportConfig) -> Vec<String> {
     let (name, url, mut found) = (&export.name, &export.url, Vec::new());
     if url.contains(',') {
         found.push(format!("export `{name}`: the path of `{url}` includes the text after the comma; move options to `options`, or write %2C"));
@@ -141,6 +153,12 @@ pub(crate) fn ambiguities(export: &ExportConfig) -> Vec<String> {
             "export `{name}`: the path of `{url}` includes the space and what follows; remove that, or write %20"
         ));
     }
+    found
+}
+
+/// What is valid in an export, but probably not what was meant.
+pub(crate) fn ambiguities(export: &ExportConfig) -> Vec<String> {
+    let (name, mut found) = (&export.name, source_ambiguities(export));
     let has = |option: &str| export.given.iter().any(|given| given == option);
     for [one, other] in
         [["ro", "rw"], ["sync", "async"], ["root_squash", "no_root_squash"], ["all_squash", "no_root_squash"]]
@@ -208,8 +226,6 @@ mod tests {
     #[test]
     fn what_cannot_be_honoured_is_refused_with_the_reason() {
         for (options, reason) in [
-            ("10.0.0.1(rw) 10.0.0.2(ro)", "second export"),
-            ("10.0.0.1(rw) *(rw)", "all clients"),
             ("10.0.0.1(rw", "without `)`"),
             ("*.farm.example(rw)", "host names"),
             ("@render", "netgroups"),

@@ -3,7 +3,7 @@ use std::collections::BTreeSet;
 
 use forebay_vfs::{
     FileKind, ObjectId, SourceError,
-    remote::{PageEntry, RemoteSource, RequestContext},
+    remote::{LookupOptions, LookupTarget, PageEntry, RemoteSource, RequestContext},
 };
 use futures_util::{StreamExt, stream};
 
@@ -33,8 +33,11 @@ pub(crate) fn valid_paths(listed: Vec<Vec<u8>>) -> BTreeSet<String> {
 }
 
 /// Converts MOUNT paths to NFSv4 paths, given the names in the NFSv4 root. Linux puts that root at the export with
-/// `fsid=0`. `None` if the list does not describe the NFSv4 namespace.
-pub(super) fn to_nfs4_paths(listed: &BTreeSet<String>, root_names: &BTreeSet<String>) -> Option<BTreeSet<String>> {
+/// `fsid=0`. Also returns the MOUNT path of that root. `None` if the list does not describe the NFSv4 namespace.
+pub(super) fn to_nfs4_paths<'a>(
+    listed: &'a BTreeSet<String>,
+    root_names: &BTreeSet<String>,
+) -> Option<(&'a str, BTreeSet<String>)> {
     let is_visible = |rest: &str| rest.split('/').nth(1).is_some_and(|first| root_names.contains(first));
     let visible_below = |root: &str| {
         let inside = listed.range(root.to_owned()..).take_while(|path| path.starts_with(root));
@@ -50,7 +53,7 @@ pub(super) fn to_nfs4_paths(listed: &BTreeSet<String>, root_names: &BTreeSet<Str
         return None;
     }
     paths.extend(listed.contains(root).then(|| "/".to_owned()));
-    Some(paths)
+    Some((root, paths))
 }
 
 /// A directory's entries, up to the first page that has a regular file.
@@ -79,11 +82,46 @@ pub(super) async fn root_names(source: &dyn RemoteSource) -> Result<BTreeSet<Str
     Ok(names.into_iter().filter_map(|name| String::from_utf8(name.to_vec()).ok()).collect())
 }
 
-/// The exports at and below a source's root, relative to it: the roots of other file systems, and the root itself if
-/// its own file system is not a pseudo file system.
+/// The exports at and below a source's root, relative to it: the root itself unless it is on a pseudo file system, and
+/// the first file systems below it that are none. Linux gives each directory on the way to an export an fsid of its own.
 pub(super) async fn walk(source: &dyn RemoteSource) -> Result<BTreeSet<String>, SourceError> {
     let root = source.root(&RequestContext::as_root()).await?.id;
-    let (mut found, mut level, mut seen) = (BTreeSet::new(), vec![("/".to_owned(), root)], 0);
+    let (mut found, mut level) = (BTreeSet::new(), vec![("/".to_owned(), root)]);
+    for depth in 0..DEPTH_MAX {
+        let walks = std::mem::take(&mut level)
+            .into_iter()
+            .map(|(path, root)| async move { (walk_file_system(source, &path, root).await, path) });
+        for (walked, path) in stream::iter(walks).buffer_unordered(CONCURRENT_LISTINGS).collect::<Vec<_>>().await {
+            let FileSystem { is_pseudo, mounted, referrals } = match walked {
+                // One volume that cannot be listed does not hide the others.
+                Err(error) if depth > 0 && error != SourceError::Unavailable => FileSystem::default(),
+                walked => walked?,
+            };
+            if !is_pseudo || depth > 0 && mounted.is_empty() && referrals.is_empty() {
+                found.insert(path);
+                if depth > 0 {
+                    continue;
+                }
+            }
+            level.extend(mounted);
+            found.extend(referrals);
+        }
+    }
+    found.extend(level.into_iter().map(|(path, _)| path));
+    Ok(found)
+}
+
+#[derive(Default)]
+struct FileSystem {
+    is_pseudo: bool,
+    /// The roots of the other file systems that were met, with their paths.
+    mounted: Vec<(String, ObjectId)>,
+    referrals: Vec<String>,
+}
+
+/// Walks one file system until it shows content of its own.
+async fn walk_file_system(source: &dyn RemoteSource, top: &str, root: ObjectId) -> Result<FileSystem, SourceError> {
+    let (mut walked, mut level, mut seen) = (FileSystem::default(), vec![(top.to_owned(), root)], 0);
     // A pseudo file system has only directories that lead to exports.
     let mut has_content = false;
     for _ in 0..DEPTH_MAX {
@@ -96,13 +134,14 @@ pub(super) async fn walk(source: &dyn RemoteSource) -> Result<BTreeSet<String>, 
                 entries => entries?,
             };
             seen += entries.len();
-            has_content |= entries.is_empty() && path != "/" || entries.iter().any(is_file);
+            has_content |= entries.is_empty() && path != top || entries.iter().any(is_file);
             for entry in entries {
                 let Ok(name) = std::str::from_utf8(&entry.name) else { continue };
                 match entry.object {
                     Ok(object) if object.attributes.kind != FileKind::Directory => {}
                     Ok(object) if object.id.fsid == root.fsid => level.push((join(&path, name), object.id)),
-                    Ok(_) | Err(SourceError::MOVED) => drop(found.insert(join(&path, name))),
+                    Ok(object) => walked.mounted.push((join(&path, name), object.id)),
+                    Err(SourceError::MOVED) => walked.referrals.push(join(&path, name)),
                     Err(_) => {}
                 }
             }
@@ -111,10 +150,19 @@ pub(super) async fn walk(source: &dyn RemoteSource) -> Result<BTreeSet<String>, 
             break;
         }
     }
-    if has_content || !level.is_empty() {
-        found.insert("/".into());
+    Ok(FileSystem { is_pseudo: !has_content && level.is_empty(), ..walked })
+}
+
+/// Whether a client reaches the directory `inner` by looking up `path` below a source's root, within one file system.
+pub(super) async fn leads_to(source: &dyn RemoteSource, path: &str, inner: ObjectId) -> Result<bool, SourceError> {
+    let by = RequestContext::as_root();
+    let root = source.root(&by).await?.id;
+    let mut dir = root;
+    for name in path.split('/').filter(|name| !name.is_empty() && root.fsid == inner.fsid) {
+        let target = LookupTarget::Name(dir, name.to_owned().into());
+        dir = source.lookup_attributes(&by, &target, LookupOptions::default()).await?.object?.id;
     }
-    Ok(found)
+    Ok(dir == inner)
 }
 
 #[cfg(test)]
@@ -124,7 +172,7 @@ mod tests {
     #[test]
     fn mount_paths_are_translated_to_the_nfs4_namespace() {
         let set = |text: &str| text.split_whitespace().map(str::to_owned).collect::<BTreeSet<_>>();
-        let convert = |listed, names| to_nfs4_paths(&set(listed), &set(names));
+        let convert = |listed, names| to_nfs4_paths(&set(listed), &set(names)).map(|(_, paths)| paths);
         assert_eq!(convert("/vol/a /vol/a/b /home", "vol home"), Some(set("/vol/a /vol/a/b /home")));
         assert_eq!(convert("/ /vol/a", "vol"), Some(set("/ /vol/a")));
         assert_eq!(convert("/srv /srv/a /srv/a/b /srv2 /other", "a"), Some(set("/ /a /a/b")), "fsid=0 at /srv");

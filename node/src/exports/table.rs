@@ -2,15 +2,17 @@
 //!
 //! * A configured export is stored under its name.
 //! * A discovery rule is stored under its URL and name, since rules may share a name with each other and with an export.
-//! * A derived export was found by a rule or behind a referral. Its only option names the row that it derives from, so
-//!   a change of that row's options applies to it at the same log entry.
+//! * A derived export was found by a rule or behind a referral. Its first option names the row that it derives from, so
+//!   a change of that row's options applies to it at the same log entry. A second may have the server's client list.
 use std::collections::BTreeMap;
 
 use forebay_meta::state::ExportRecord;
 
-use crate::config::{Server, discovery::is_rule_option};
+use super::client_lists::Admitted;
+use crate::config::{ExportConfig, Server, client_rules, discovery::is_rule_option};
 
 const DERIVED_FROM: &str = "derived_from=";
+const LISTED: &str = "listed_for=";
 /// Maximum number of referrals within referrals.
 const DEPTH_MAX: usize = 9;
 
@@ -27,6 +29,27 @@ pub(crate) fn origin(record: &ExportRecord) -> Option<&str> {
 
 pub(super) fn derived(origin: &str, url: String) -> ExportRecord {
     ExportRecord { source: url, options: vec![format!("{DERIVED_FROM}{origin}")] }
+}
+
+/// Adds the server's client list to a discovered export.
+pub(super) fn listed_for(mut record: ExportRecord, admitted: &Admitted) -> ExportRecord {
+    let list = admitted
+        .as_ref()
+        .map_or_else(|| "*".into(), |all| all.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "));
+    record.options.push(format!("{LISTED}{list}"));
+    record
+}
+
+/// The server's client list of a discovered export. Until a scan has recorded it, no client is admitted.
+pub(super) fn admitted(record: &ExportRecord) -> Admitted {
+    let list = record.options.iter().find_map(|option| option.strip_prefix(LISTED)).unwrap_or_default();
+    (list != "*").then(|| list.split(' ').filter_map(|network| network.parse().ok()).collect())
+}
+
+/// The exports whose names lead to `name`, the innermost first.
+pub(super) fn enclosing<'a>(rows: &'a Rows, name: &'a str) -> impl Iterator<Item = (&'a String, &'a ExportRecord)> {
+    let names = name.rmatch_indices('/').map(|(end, _)| &name[..end.max(1)]).filter(move |above| *above != name);
+    names.filter_map(|above| rows.get_key_value(above))
 }
 
 /// The configured export or rule at the end of a row's chain of origins. `None` if that has been removed.
@@ -47,8 +70,32 @@ pub(crate) fn effective(rows: &Rows, key: &str) -> Option<ExportRecord> {
     if origin(record).is_none() {
         return Some(record.clone());
     }
-    let inherited = first_origin(rows, key)?.1.options.iter().filter(|option| !is_rule_option(option));
-    let mut options: Vec<String> = inherited.cloned().collect();
+    let (origin_key, first) = first_origin(rows, key)?;
+    let mut options: Vec<String> = first.options.iter().filter(|option| !is_rule_option(option)).cloned().collect();
+    let parse = |options: &[String]| ExportConfig::new(key, &record.source, options.iter().map(String::as_str)).ok();
+    if is_rule(origin_key) {
+        let mut limits = Vec::new();
+        if first
+            .options
+            .iter()
+            .rfind(|option| option.starts_with("follow_clients="))
+            .is_some_and(|last| last == "follow_clients=on")
+        {
+            // The target of a referral has the list of the export in which it was met.
+            let mut chain = std::iter::successors(Some(record), |record| rows.get(origin(record)?));
+            limits.push(vec![client_rules::admitting(admitted(chain.find(|it| origin(it) == Some(origin_key))?))]);
+        }
+        if let Some((name, around)) = enclosing(rows, key).find(|(_, record)| origin(record).is_none()) {
+            limits.push(
+                ExportConfig::of_record(name, around)
+                    .map_or_else(|_| vec![client_rules::admitting(Some(Vec::new()))], |it| it.rules()),
+            );
+        }
+        for limit in limits {
+            // Options that cannot be parsed stay, and keep the export from being served.
+            options = parse(&options).map_or(options, |own| client_rules::restricted(&own.given, &own.rules(), &limit));
+        }
+    }
     if options.iter().rfind(|option| option.starts_with("backup=")).is_none_or(|last| last == "backup=on") {
         options.push("backup=off".into());
     }
@@ -69,7 +116,7 @@ pub(crate) fn url(scheme: &str, Server { host, port, path }: &Server) -> String 
 }
 
 /// Appends a relative path to an absolute one.
-pub(super) fn join(base: &str, relative: &str) -> String {
+pub(crate) fn join(base: &str, relative: &str) -> String {
     let parts = base.split('/').chain(relative.split('/')).filter(|part| !part.is_empty());
     format!("/{}", parts.collect::<Vec<_>>().join("/"))
 }

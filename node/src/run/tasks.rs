@@ -59,6 +59,7 @@ impl BackgroundTasks {
         tasks.tracker.spawn(admin::serve(listeners.admin, state, tasks.stop.clone()));
         tasks.tracker.spawn(tick(server.clone(), metrics, tasks.stop.clone()));
         tasks.spawn_until_stopped(recalls::watch(server.clone()));
+        tasks.spawn_until_stopped(forebay_server::ops::lock::migrate(server.clone()));
         let collected = server.clone();
         tasks.spawn_until_stopped(async move { handle_collector::run(&collected.namespace).await });
         if let Some((offered, tls)) = server.encryption().cloned().zip(config.tls.clone()) {

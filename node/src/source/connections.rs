@@ -9,7 +9,7 @@ use forebay_idmap::IdMap;
 use forebay_meta::state::NodeId;
 use forebay_sources::{
     counters::SourceCounters,
-    nfs3::{Nfs3Connection, Nfs3Options, Nfs3Source, list_exports},
+    nfs3::{Nfs3Connection, Nfs3Options, Nfs3Source, export_list},
     nfs4::{Nfs4Connection, Nfs4Options, Nfs4Source, fence::fence},
 };
 use forebay_vfs::{SourceError, remote::RemoteSource};
@@ -151,10 +151,10 @@ impl Connections {
         &self,
         source: &SourceConfig,
         options: &NetworkOptions,
-    ) -> Result<Vec<Vec<u8>>, String> {
+    ) -> Result<Vec<forebay_proto::nfs3::mount::ExportNode>, String> {
         let (SourceConfig::Nfs4(server) | SourceConfig::Nfs3(server)) = source else { return Ok(Vec::new()) };
         let encrypts = self.tls(options).ok_or("TLS cannot be set up")?;
-        list_exports(Nfs3Options { encrypts, ..nfs3_options(server, options) }).await
+        export_list(Nfs3Options { encrypts, ..nfs3_options(server, options) }).await
     }
 
     /// Destroys the sessions that `node` has at a server within `scope`. Concurrent callers share the work.

@@ -14,7 +14,7 @@ use std::{
 };
 
 use forebay_cache::{
-    CachedOptions, CachedSource, ChunkPeers, ChunkService, ClusterContext, ClusterSource, export_number,
+    CachedOptions, CachedSource, ChunkPeers, ChunkService, ClusterContext, ClusterSource, FileHorizons, export_number,
 };
 use forebay_coherence::coherence::Coherence;
 use forebay_idmap::IdMap;
@@ -149,6 +149,7 @@ pub struct RemoteSources {
     /// The default size of an export's metadata cache.
     metadata_share: u64,
     chunks: OnceLock<Arc<ChunkService>>,
+    files: Arc<FileHorizons>,
     sources: RwLock<Vec<Arc<NetworkSource>>>,
     /// Tasks that close replaced or removed sources once their calls have ended.
     retiring: TaskTracker,
@@ -189,6 +190,7 @@ impl RemoteSources {
             store_error,
             metadata_share: share,
             chunks: OnceLock::new(),
+            files: Arc::default(),
             sources: RwLock::default(),
             retiring: TaskTracker::new(),
             stop: CancellationToken::new(),
@@ -254,6 +256,7 @@ impl RemoteSources {
                 CachedSource::clustered(name, context, cache.clone(), cached, seed)
             }
         };
+        cached.share_files(&self.files);
         cached.set_prefetching(export.is_prefetching());
         cache.set_quota(export_number(&export.name), options.quota);
         let source = Arc::new(NetworkSource {
@@ -411,7 +414,10 @@ impl RemoteSources {
     }
 
     /// The MOUNT export list of an export's server.
-    pub(crate) async fn list_exports(&self, export: &ExportConfig) -> Result<Vec<Vec<u8>>, String> {
+    pub(crate) async fn list_exports(
+        &self,
+        export: &ExportConfig,
+    ) -> Result<Vec<forebay_proto::nfs3::mount::ExportNode>, String> {
         self.connections.list_exports(&export.source, &export.network).await
     }
 

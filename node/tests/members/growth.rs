@@ -23,7 +23,7 @@ fn metric(farm: &Farm, node: usize, name: &str) -> f64 {
         .sum()
 }
 
-fn forebay(farm: &Farm, node: usize, arguments: &[&str]) -> (bool, String) {
+pub(crate) fn forebay(farm: &Farm, node: usize, arguments: &[&str]) -> (bool, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_forebay"));
     let output = command.args(arguments).arg(format!("--admin={}", farm.admin(node))).output().unwrap();
     (output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
@@ -115,10 +115,7 @@ async fn cluster_budget_limits_all_nodes_together_and_survives_node_failure() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn features_are_off_until_all_nodes_respond_and_upgrade_is_finalised() {
     let mut farm = Farm::new(0).with_seeds(3);
-    let (old, first) = (farm.home.path().join("released"), farm.home.path().join("data-0"));
-    let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("../meta/testdata/data-directory-0.1.0");
-    assert!(Command::new("cp").arg("-r").arg(released).arg(&old).status().unwrap().success());
-    restore(&old, &first).await;
+    restore(&farm).await;
     (0..3).for_each(|node| farm.start(node));
     farm.wait_for_ring();
     farm.wait_for_voters();
@@ -138,12 +135,15 @@ async fn features_are_off_until_all_nodes_respond_and_upgrade_is_finalised() {
     assert!(set(&farm).0);
     farm.start(3);
     farm.wait_for_ring();
-    assert!(forebay(&farm, 3, &["upgrade", "status"]).1.starts_with("cluster version 2"));
+    assert!(forebay(&farm, 3, &["upgrade", "status"]).1.starts_with("cluster version 3"));
 }
 
-/// Makes a cluster's first node from a backup of a single node's data directory.
-async fn restore(from: &Path, to: &Path) {
+/// Makes a cluster's first node from a backup of a data directory of release 0.1.0.
+pub(crate) async fn restore(farm: &Farm) {
     use forebay_node::backup::{RecoveryKey, scheduler::BackupProducer};
+    let (from, to) = (&farm.home.path().join("released"), farm.home.path().join("data-0"));
+    let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("../meta/testdata/data-directory-0.1.0");
+    assert!(Command::new("cp").arg("-r").arg(released).arg(from).status().unwrap().success());
     let store = MetadataStore::open(from, || panic!("the store should already have an identity")).await.unwrap();
     let (key, backup) = (from.join("key"), from.join("backup"));
     std::fs::write(&key, "a recovery key of at least thirty-two bytes").unwrap();

@@ -19,6 +19,7 @@ mod layouts;
 mod lifecycle;
 mod lock_contention;
 mod proxies;
+mod publishing;
 mod quorum;
 mod ranges;
 mod recalls;

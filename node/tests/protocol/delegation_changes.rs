@@ -254,3 +254,29 @@ async fn write_delegation_supports_delegated_timestamps() {
     let opened = value!(done(&holder.session, at_then("data", [open("o", "of another", with_times, 0)])).await, Open);
     assert!(matches!(opened.delegation, OpenDelegation::Write(_)), "{opened:?}");
 }
+
+/// Linux takes a new change attribute for the result of its own work while it has a delegation, and keeps its pages.
+#[tokio::test]
+async fn holder_sees_an_out_of_band_change_only_after_it_has_returned_the_delegation() {
+    let lab = lab(Delegations::Read).lease(Duration::from_secs(120));
+    std::fs::write(lab.path("file"), "one").unwrap();
+    let running = lab.start().await;
+    let watching = tokio::spawn(forebay_server::ops::recalls::watch(running.server.clone()));
+    let mut holder = Holder::connect(running.options("a", 0), OnRecall::AckOnly, None).await;
+    let (stateid, session) = (holder.read_delegation("file").await, holder.session.clone());
+    let change = async |before: Vec<Op>| {
+        let replies = done(&session, at_then("data/file", [before, vec![getattr(&[Attr::Change])]].concat())).await;
+        Attributes::from_fattr(&value!(replies, GetAttr)).unwrap().change
+    };
+    let granted = change(Vec::new()).await;
+    let ctime = || std::fs::metadata(lab.path("file")).map(|it| (it.ctime(), it.ctime_nsec())).unwrap();
+    let before = ctime();
+    while ctime() == before {
+        std::fs::write(lab.path("file"), "two").unwrap();
+    }
+    assert!(matches!(holder.callbacks.recv().await, Some(CallbackOp::Recall(_))));
+    assert_eq!(change(Vec::new()).await, granted);
+    assert_eq!(change(vec![return_op(stateid)]).await, granted);
+    assert_ne!(change(Vec::new()).await, granted);
+    watching.abort();
+}

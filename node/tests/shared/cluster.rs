@@ -358,6 +358,7 @@ impl Cluster {
             ((id, Topic::Files), Arc::new(FilesHandler(coherence.clone())) as Arc<dyn Handler>),
             ((id, Topic::Kept), coherence.delegation_handler()),
             ((id, Topic::Invalidation), coherence.invalidation_handler()),
+            ((id, Topic::Expiry), coherence.expiry_handler()),
         ]);
         self.net.chunks.lock().unwrap().insert(id, chunks);
         let (view, views) = watch::channel(Some(Arc::new(view)));

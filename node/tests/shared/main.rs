@@ -18,5 +18,6 @@ mod linearizability;
 mod outside_writers;
 mod pnfs;
 mod prefetch;
+mod publishing;
 mod ring_change;
 mod visibility;

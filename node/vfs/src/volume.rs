@@ -168,6 +168,7 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
 
     fn root_now(&self) -> Option<Arc<dyn Object>>;
 
+    /// The root for a client that is mounting the volume, whose path may lead to another directory by now.
     async fn root(&self, user: &Credentials) -> Result<Arc<dyn Object>>;
 
     /// An object by its handle.
@@ -254,6 +255,11 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
 
     /// The user's permissions on an object.
     async fn access(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<AccessMask>;
+
+    /// As [`Volume::access`], but a refusal of write access never comes from a cache.
+    async fn access_to_write(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<AccessMask> {
+        self.access(user, object).await
+    }
 
     /// A name in a directory.
     fn lookup_now(&self, user: &Credentials, dir: &dyn Object, name: &[u8]) -> Option<Result<Arc<dyn Object>>>;
@@ -411,6 +417,16 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
         None
     }
 
+    /// Whether a client may use an object without any call: to read it or, with `is_write`, also to write it.
+    fn allows_delegation(&self, _object: &dyn Object, _is_write: bool) -> bool {
+        true
+    }
+
+    /// As [`Volume::allows_delegation`], for one that has been granted.
+    fn keeps_delegation(&self, object: &dyn Object, is_write: bool) -> bool {
+        self.allows_delegation(object, is_write)
+    }
+
     /// Records a read access for the file's atime.
     fn tell_access(&self, _user: &Credentials, _file: &Arc<dyn Object>) {}
 
@@ -446,6 +462,16 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
     /// The nodes that cache the data at `offset`, its stripe owner first. Empty outside a cluster.
     fn data_holders(&self, _file: &dyn Object, _offset: u64) -> Vec<NodeId> {
         Vec::new()
+    }
+
+    /// What identifies an object within its file system, whichever filehandle leads to it.
+    fn identity(&self, object: &dyn Object) -> Vec<u8> {
+        object.handle_bytes().to_vec()
+    }
+
+    /// `false` if another object with the same [identity](Volume::identity) is more likely another file.
+    fn is_identity_certain(&self, _object: &dyn Object) -> bool {
+        true
     }
 
     /// The cluster-wide key of an object. `None` if the nodes do not keep it coherent.

@@ -1,7 +1,10 @@
 //! The attribute cache: one entry for each known object, and the rules by which replies update it.
 
+mod horizons;
+mod permissions;
 mod reports;
 mod revalidation;
+mod root;
 mod table;
 
 use std::{
@@ -12,20 +15,22 @@ use std::{
     time::Instant,
 };
 
+use forebay_coherence::Expiry;
 use forebay_meta::state::FileKey;
 use forebay_vfs::{
     Credentials, FileAttributes, FileKind, ObjectId, SOURCE_HANDLE_MAX, SourceError, SourceFsid, SourceHandle,
-    remote::{AttributeSource, LookupOptions, LookupTarget, ObjectInfo},
+    remote::{AttributeSource, LookupOptions, LookupResult, LookupTarget, ObjectInfo},
 };
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
-use self::{reports::RecentReports, table::Table};
+pub use self::horizons::FileHorizons;
+use self::{horizons::Horizons, permissions::Refusals, reports::RecentReports, root::Roots, table::Table};
 use crate::{
     CachedOptions, OnPartition,
     context::Context,
     dentries::{DentryBudget, DentryCache},
-    file::{self, CachedFile, FileIdentity, Freshness, Observation, RequestStamp, digest},
+    file::{self, CachedFile, FileIdentity, Freshness, Observation, RequestStamp},
     for_client,
     policy::{OPEN_VALIDITY, version_of},
     wall_clock,
@@ -36,7 +41,9 @@ pub(crate) struct AttributeCache {
     /// The hash seed for object keys, derived from the source's URL.
     seed: u64,
     pub(crate) table: Table,
-    root: RwLock<Option<Arc<CachedFile>>>,
+    roots: Roots,
+    pub(crate) horizons: Horizons,
+    refusals: Refusals,
     nonce: AtomicU64,
     /// The mutation sequence number. It increases when a mutation begins or ends, and on invalidations.
     mutation_seq: AtomicU64,
@@ -58,7 +65,9 @@ impl AttributeCache {
             context,
             seed: xxh3_64(url.as_bytes()),
             table: Table::new(options.objects_max()),
-            root: RwLock::new(None),
+            roots: Roots::default(),
+            horizons: Horizons::default(),
+            refusals: Refusals::default(),
             nonce: AtomicU64::new(nonce),
             mutation_seq: AtomicU64::new(0),
             floor: AtomicU64::new(0),
@@ -77,18 +86,27 @@ impl AttributeCache {
         }
     }
 
-    /// Drops all entries but the root, which is invalidated.
+    /// Drops all entries but the roots, which are invalidated.
     pub(crate) fn clear(&self) {
         self.table.clear();
-        if let Some(root) = self.root_now() {
+        for root in self.roots.all() {
             root.state().asked = None;
-            self.table.insert(root.clone());
+            self.table.insert(root);
         }
     }
 
-    /// The mutation sequence number, and the number of entries created so far.
+    /// Makes the metadata in `scope` that was requested until now need a revalidation.
+    pub(crate) fn expire(&self, scope: Expiry) {
+        self.horizons.advance(scope, Instant::now());
+        self.next_mutation_seq();
+    }
+
+    /// A number that increases whenever an entry may have become invalid before its timeout, and the number of entries created so far.
     pub(crate) fn generation(&self) -> (u64, u64) {
-        (self.mutation_seq.load(Ordering::Acquire), self.admitted.load(Ordering::Acquire))
+        (
+            self.mutation_seq.load(Ordering::Acquire) + self.horizons.file_advances(),
+            self.admitted.load(Ordering::Acquire),
+        )
     }
 
     /// Keeps the replies to requests from before mutation `epoch` from creating valid entries.
@@ -118,7 +136,13 @@ impl AttributeCache {
 
     /// Whether a cache entry may be served to an operation that begins at `now`.
     pub(crate) fn is_valid(&self, file: &CachedFile, state: &file::FileState, need: Freshness, now: Instant) -> bool {
-        state.is_fresh(&self.context.policy(), need, now) && self.is_coherent(file, state)
+        state.is_fresh(&self.context.policy(), need, now) && !self.is_expired(state) && self.is_coherent(file, state)
+    }
+
+    /// Whether the entry is invalid, or has been expired before the end of its timeout.
+    #[inline]
+    pub(crate) fn is_expired(&self, state: &file::FileState) -> bool {
+        state.requested_at().is_none_or(|requested_at| self.horizons.covers(&state.attributes, requested_at))
     }
 
     /// As [`AttributeCache::is_valid`], for a client's use. Marks an entry that is about to expire.
@@ -130,12 +154,9 @@ impl AttributeCache {
         is_hit
     }
 
-    /// Whether no other node can have mutated the object since it was cached, and no mutation of it is in flight here.
-    /// Always true on a standalone node.
+    /// Whether no other node can have mutated the object since it was cached.
     pub(crate) fn is_coherent(&self, file: &CachedFile, state: &file::FileState) -> bool {
-        let Some(cluster) = &self.context.cluster else { return true };
-        let Some(validated_at) = state.asked.filter(|_| state.changing == 0) else { return false };
-        cluster.coherence().is_valid(file.cluster_key(), state.grant, validated_at)
+        self.context.ownership.is_coherent(file.cluster_key(), state)
     }
 
     /// Whether a cache entry may be served while the source is unreachable. In a cluster another node may still reach
@@ -153,18 +174,32 @@ impl AttributeCache {
     pub(crate) fn stamp_reply(&self, stamp: RequestStamp, origin: &AttributeSource, key: FileKey) -> RequestStamp {
         let stamp = RequestStamp { received: Instant::now(), ..stamp };
         match origin {
-            AttributeSource::Source if self.context.is_changing(key) => stamp.with_origin(&AttributeSource::Tentative),
+            AttributeSource::Source if self.context.ownership.is_changing(key) => {
+                stamp.with_origin(&AttributeSource::Tentative)
+            }
             origin => stamp.with_origin(origin),
         }
     }
 
-    /// Drops content that was cached for a tentative version before this node became the file owner, because it may
-    /// belong to another version with the same attributes.
-    pub(crate) fn renew_if_new_owner(&self, file: &CachedFile, state: &mut file::FileState) {
-        let Some(cluster) = self.context.cluster.as_ref().filter(|_| !state.version.is_stable()) else { return };
-        let owned_since = cluster.coherence().owned_since(file.cluster_key());
-        if owned_since.is_some_and(|since| state.asked.is_none_or(|validated_at| validated_at < since)) {
+    /// Drops the content of a tentative version if this node may have missed a mutation that left the attributes
+    /// unchanged: before it became the file owner, or through another filehandle.
+    pub(crate) fn renew_if_missed(&self, file: &CachedFile, state: &mut file::FileState) {
+        if state.version.is_stable() {
+            return;
+        }
+        let owned_since = self.context.ownership.owned_since(file.cluster_key());
+        if owned_since.is_some_and(|since| state.asked.is_none_or(|validated_at| validated_at < since))
+            || state.requested_at().is_some_and(|at| self.horizons.is_mutated_since(&state.attributes, at))
+        {
             state.renew(self.next_nonce());
+        }
+    }
+
+    /// Processes the attributes that the source has returned with the result of another operation. Only the file owner
+    /// can use them.
+    pub(crate) fn observe_as_owner(&self, file: &CachedFile, attributes: &FileAttributes, stamp: RequestStamp) {
+        if self.context.ownership.is_owner(file.cluster_key()) {
+            self.observe(file, &mut file.state(), (attributes, stamp), &AttributeSource::Source);
         }
     }
 
@@ -178,9 +213,7 @@ impl AttributeCache {
         origin: &AttributeSource,
     ) -> bool {
         let reply_stamp = self.stamp_reply(stamp, origin, file.cluster_key());
-        if reply_stamp.origin != file::ReplyOrigin::Unverified {
-            self.renew_if_new_owner(file, state);
-        }
+
         let is_current = self.apply_reply(file, state, attributes, reply_stamp);
         if let (true, AttributeSource::Owner(grant)) = (is_current, origin) {
             grant.accept();
@@ -211,6 +244,9 @@ impl AttributeCache {
         attributes: &FileAttributes,
         reply_stamp: RequestStamp,
     ) -> bool {
+        if reply_stamp.origin != file::ReplyOrigin::Unverified {
+            self.renew_if_missed(file, state);
+        }
         if self.is_superseded(file, attributes, reply_stamp) {
             return false;
         }
@@ -230,8 +266,7 @@ impl AttributeCache {
 
     /// Whether a node has reported another version of the file since the request was sent.
     fn is_superseded(&self, file: &CachedFile, attributes: &FileAttributes, stamp: RequestStamp) -> bool {
-        self.context.cluster.is_some()
-            && self.reports.lock().contradicts(file.cluster_key(), version_of(attributes), stamp.epoch)
+        self.reports.lock().contradicts(file.cluster_key(), version_of(attributes), stamp.epoch)
     }
 
     /// Records the time and the mutation sequence number. Call it before sending a request.
@@ -261,15 +296,15 @@ impl AttributeCache {
                 return file;
             }
             // The source has reused the filehandle for another object.
-            file.state().gone = true;
+            self.mark_gone(&mut file.state());
             self.table.remove(key);
         }
-        let is_root = self.root.read().as_ref().is_some_and(|root| root.is(id));
+
         let reply_stamp = self.stamp_reply(stamp, origin, FileKey::of_digest(key));
         let mut is_new = false;
         let file = self.table.get_or_insert_with(key, || {
             is_new = true;
-            self.new_file(FileIdentity { id: *id, key, is_root }, attributes.clone(), reply_stamp)
+            self.new_file(FileIdentity { id: *id, key, is_root: false }, attributes.clone(), reply_stamp)
         });
         if !is_new {
             // Another reply created the entry in the meantime.
@@ -297,25 +332,11 @@ impl AttributeCache {
         file
     }
 
-    /// The export's root, if it is cached.
-    pub(crate) fn root_now(&self) -> Option<Arc<CachedFile>> {
-        self.root.read().clone().filter(|root| !root.state().gone)
-    }
-
-    pub(crate) async fn root(&self, user: &Credentials) -> Result<Arc<CachedFile>, SourceError> {
-        let stamp = self.stamp_request();
-        let info = self.context.remote.root(&for_client(user)).await?;
-        let key = self.key_of(&info.id);
-        let root = self.new_file(FileIdentity { id: info.id, key, is_root: true }, info.attributes, stamp);
-        let mut slot = self.root.write();
-        // A concurrent call may have cached the root already.
-        if let Some(root) = slot.as_ref().filter(|root| root.is(&info.id) && !root.state().gone) {
-            return Ok(root.clone());
-        }
-        let root = Arc::new(root);
-        self.table.insert(root.clone());
-        *slot = Some(root.clone());
-        Ok(root)
+    /// As [`AttributeCache::admit`], for a reply that has bypassed the file owner. A grant for the same version stays.
+    pub(crate) fn admit_from_source(&self, info: &ObjectInfo, stamp: RequestStamp) -> Arc<CachedFile> {
+        let confirm = |file: &Arc<CachedFile>| self.confirm_grant(file, &mut file.state(), &info.attributes, stamp);
+        let confirmed = self.table.get(self.key_of(&info.id)).filter(confirm);
+        confirmed.unwrap_or_else(|| self.admit(&info.id, &info.attributes, stamp, &info.attributes_from))
     }
 
     /// The object with this filehandle, if it is cached.
@@ -325,7 +346,11 @@ impl AttributeCache {
     }
 
     /// The object with this filehandle, from the cache if possible.
-    pub(crate) async fn object(&self, user: &Credentials, id: &ObjectId) -> Result<Arc<CachedFile>, SourceError> {
+    pub(crate) async fn object(
+        self: &Arc<Self>,
+        user: &Credentials,
+        id: &ObjectId,
+    ) -> Result<Arc<CachedFile>, SourceError> {
         match self.resolve_now(id.fsid, &id.handle) {
             Some(file) => Ok(file),
             None => self.resolve(user, id.fsid, &id.handle).await,
@@ -334,12 +359,12 @@ impl AttributeCache {
 
     /// Fetches the attributes of the object with this filehandle, and caches it.
     pub(crate) async fn resolve(
-        &self,
+        self: &Arc<Self>,
         user: &Credentials,
         fsid: SourceFsid,
         handle: &SourceHandle,
     ) -> Result<Arc<CachedFile>, SourceError> {
-        if self.root_now().is_none() {
+        if self.known_root().is_none() {
             // The root must be cached first, so that `parent` recognises it and never leaves the export.
             self.root(user).await?;
         }
@@ -357,6 +382,17 @@ impl AttributeCache {
         options: LookupOptions,
     ) -> Result<ObjectInfo, SourceError> {
         self.context.remote.lookup_attributes(&for_client(user), &target, options).await?.object
+    }
+
+    /// Looks up one target at the source itself, bypassing the file owner.
+    pub(crate) async fn lookup_at_source(
+        &self,
+        user: &Credentials,
+        target: LookupTarget,
+        options: LookupOptions,
+    ) -> Result<LookupResult, SourceError> {
+        let mut replies = self.context.ownership.lookup_at_source(&for_client(user), &[target], options).await?;
+        replies.pop().unwrap_or(Err(SourceError::Unavailable))
     }
 
     /// The parent directory; `None` at the export's root.
@@ -394,7 +430,7 @@ impl AttributeCache {
             let mut state = file.state();
             let is_current = state.changing == 0 && state.epoch <= stamp.epoch;
             if is_current && state.attributes.change == info.attributes.change {
-                state.set_access(digest(user), mask, file::CoarseTime::at(stamp.at));
+                self.cache_access(user, &mut state, mask, stamp.at);
             }
         }
         file

@@ -1,17 +1,16 @@
-//! Attributes and access masks: served from the cache, or revalidated by one request that concurrent callers share.
+//! Attributes: served from the cache, or revalidated by one request that concurrent callers share.
 
 use std::{sync::Arc, time::Instant};
 
 use forebay_telemetry::trace;
 use forebay_vfs::{
-    AccessMask, Credentials, FileAttributes, SourceError,
+    Credentials, FileAttributes, SourceError,
     remote::{AttributeSource, LookupOptions, LookupTarget},
-    volume::AccessAndAttributes,
 };
 
 use super::AttributeCache;
 use crate::{
-    file::{CachedFile, CoarseTime, FileState, Freshness, Validated, digest},
+    file::{CachedFile, FileState, Freshness, Validated},
     for_client,
     single_flight::{self, Flight},
 };
@@ -23,16 +22,13 @@ impl AttributeCache {
         user: &Credentials,
         file: &CachedFile,
     ) -> Result<FileAttributes, SourceError> {
-        let (ctx, target, stamp) = (for_client(user), LookupTarget::Object(file.id()), self.stamp_request());
-        let reply = match &self.context.cluster {
-            None => self.context.remote.lookup_attributes(&ctx, &target, LookupOptions::default()).await,
-            Some(cluster) => {
-                let mut replies = cluster.source.lookup_at_source(&ctx, &[target], LookupOptions::default()).await?;
-                replies.pop().unwrap_or(Err(SourceError::Unavailable))
-            }
-        };
+        let stamp = self.stamp_request();
+        let reply = self.lookup_at_source(user, LookupTarget::Object(file.id()), LookupOptions::default()).await;
         let object = reply.and_then(|reply| reply.object).map_err(|error| self.mark_if_stale(file, error))?;
-        self.observe(file, &mut file.state(), (&object.attributes, stamp), &object.attributes_from);
+        let mut state = file.state();
+        if !self.confirm_grant(file, &mut state, &object.attributes, stamp) {
+            self.observe(file, &mut state, (&object.attributes, stamp), &object.attributes_from);
+        }
         Ok(object.attributes)
     }
 
@@ -92,7 +88,26 @@ impl AttributeCache {
         file: &Arc<CachedFile>,
         need: Freshness,
     ) -> Result<Validated, SourceError> {
-        let began = Instant::now();
+        self.revalidate_since(user, file, need, Instant::now()).await
+    }
+
+    /// As [`AttributeCache::revalidate_or_stale`], for an operation that `began` earlier.
+    pub(crate) async fn revalidate_since(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+        need: Freshness,
+        began: Instant,
+    ) -> Result<Validated, SourceError> {
+        if need == Freshness::Now {
+            // All callers that arrive during one request share the next.
+            let earlier = file.state().flight().filter(|(sent, _)| *sent < began).map(|(_, flight)| flight.clone());
+            if let Some(earlier) = earlier
+                && earlier.await.is_err_and(|error| error == SourceError::Unavailable)
+            {
+                return self.stale_after(file, SourceError::Unavailable);
+            }
+        }
         let mut may_join = true;
         loop {
             let (flight, joined) = {
@@ -102,7 +117,7 @@ impl AttributeCache {
                 }
                 if self.is_valid(file, &state, need, began) {
                     let (attributes, is_stable) = (state.attributes.clone(), state.version.is_stable());
-                    return Ok(Validated { attributes, is_stable, is_stale: false });
+                    return Ok(Validated { attributes, is_stable, is_stale: false, need });
                 }
                 // A request in flight can be joined if it was sent recently enough.
                 let is_recent_enough =
@@ -110,8 +125,9 @@ impl AttributeCache {
                 match state.flight().filter(|(sent, _)| is_recent_enough(*sent)).cloned() {
                     Some((_, flight)) => (flight, true),
                     None => {
-                        let flight = self.spawn_revalidation(user, file, need, began);
-                        state.set_flight(Some((began, flight.clone())));
+                        let sent = Instant::now();
+                        let flight = self.spawn_revalidation(user, file, need, sent);
+                        state.set_flight(Some((sent, flight.clone())));
                         (flight, false)
                     }
                 }
@@ -120,15 +136,23 @@ impl AttributeCache {
                 self.context.counters.revalidations.increment(1);
             }
             match flight.await {
-                // In a cluster the reply may have been invalidated in transit, so the entry is checked again.
-                Ok(_) if joined && self.context.cluster.is_some() => may_join = false,
+                // It was sent after this call began. The age of an owner's grant does not show that.
+                Ok(validated) if need == Freshness::Now && validated.need == need => return Ok(validated),
+                // The reply may have been invalidated in transit, so the entry is checked again.
+                Ok(_) if joined => may_join = false,
                 Ok(validated) => return Ok(validated),
-                Err(error) => {
-                    let attributes = self.or_stale(file, Err(error))?;
-                    return Ok(Validated { attributes, is_stable: false, is_stale: true });
-                }
+                Err(error) => return self.stale_after(file, error),
             }
         }
+    }
+
+    fn stale_after(&self, file: &CachedFile, error: SourceError) -> Result<Validated, SourceError> {
+        Ok(Validated {
+            attributes: self.or_stale(file, Err(error))?,
+            is_stable: false,
+            is_stale: true,
+            need: Freshness::Timeout,
+        })
     }
 
     /// Returns `result`, or the cached attributes if the source is unreachable and the policy allows stale ones.
@@ -158,7 +182,8 @@ impl AttributeCache {
         let (this, file, ctx) = (self.clone(), file.clone(), for_client(user));
         single_flight::spawn(trace::propagate(async move {
             let stamp = this.stamp_request();
-            let options = LookupOptions { open: need == Freshness::Open, ..LookupOptions::default() };
+            // A file owner takes an open with ACCESS for a certain one.
+            let options = LookupOptions { open: need != Freshness::Timeout, access: need == Freshness::Now, read: 0 };
             let reply = this.context.remote.lookup_attributes(&ctx, &LookupTarget::Object(file.id()), options).await;
             let reply = reply.and_then(|reply| reply.object).map(|reply| (reply.attributes, reply.attributes_from));
             let (result, origin) = match reply {
@@ -172,13 +197,13 @@ impl AttributeCache {
             }
             match &result {
                 Ok(attributes) if attributes.kind != file.kind() => {
-                    state.gone = true;
+                    this.mark_gone(&mut state);
                     return Err(SourceError::Stale);
                 }
                 Ok(attributes) => {
                     this.observe(&file, &mut state, (attributes, stamp), &origin);
                 }
-                Err(SourceError::Stale | SourceError::BadHandle) => state.gone = true,
+                Err(SourceError::Stale | SourceError::BadHandle) => this.mark_gone(&mut state),
                 Err(_) => {}
             }
             let reply_stamp = this.stamp_reply(stamp, &origin, file.cluster_key());
@@ -186,89 +211,22 @@ impl AttributeCache {
                 is_stable: reply_stamp.proves_stable(&attributes),
                 attributes,
                 is_stale: false,
+                need,
             })
         }))
-    }
-
-    /// The oldest request time for which an access mask is still valid. Masks last for the maximum attribute timeout.
-    pub(crate) fn access_cutoff(&self, file: &CachedFile, now: Instant) -> CoarseTime {
-        now.checked_sub(self.context.policy().max_timeout(file.kind())).map_or(CoarseTime::NEVER, CoarseTime::at)
-    }
-
-    /// A user's access mask, if it is cached and valid.
-    pub(crate) fn access_now(&self, user: &Credentials, file: &CachedFile) -> Option<AccessMask> {
-        self.with_access(user, file, |access, _| access)
-    }
-
-    /// Combines [`AttributeCache::access_now`] and [`AttributeCache::attributes_now`].
-    pub(crate) fn access_and_attributes_now(
-        &self,
-        user: &Credentials,
-        file: &CachedFile,
-    ) -> Option<AccessAndAttributes> {
-        self.with_access(user, file, |access, state| AccessAndAttributes {
-            may: access,
-            attributes: Some(self.client_attributes(state, state.attributes.clone())),
-        })
-    }
-
-    fn with_access<T>(
-        &self,
-        user: &Credentials,
-        file: &CachedFile,
-        build: impl FnOnce(AccessMask, &FileState) -> T,
-    ) -> Option<T> {
-        let now = Instant::now();
-        let state = file.state();
-        if !self.is_hit(file, &state, now) {
-            return None;
-        }
-        Some(build(state.access(digest(user), self.access_cutoff(file, now))?, &state))
-    }
-
-    /// As [`AttributeCache::attributes_since`], for a user's access mask.
-    pub(crate) fn access_since(&self, user: &Credentials, file: &CachedFile, began: Instant) -> Option<AccessMask> {
-        let state = file.state();
-        let is_recent = !state.gone && state.asked.is_some_and(|validated_at| validated_at >= began);
-        if is_recent { state.access(digest(user), self.access_cutoff(file, Instant::now())) } else { None }
-    }
-
-    /// A user's access mask as the source reports it, from the cache if possible.
-    pub(crate) async fn access(
-        self: &Arc<Self>,
-        user: &Credentials,
-        file: &Arc<CachedFile>,
-    ) -> Result<AccessMask, SourceError> {
-        if let Some(mask) = self.access_now(user, file) {
-            return Ok(mask);
-        }
-        let stamp = self.stamp_request();
-        let info = self
-            .lookup_attributes(
-                user,
-                LookupTarget::Object(file.id()),
-                LookupOptions { access: true, ..LookupOptions::default() },
-            )
-            .await;
-        let info = match info {
-            Err(SourceError::Unavailable) => {
-                let state = file.state();
-                let cached =
-                    state.access(digest(user), CoarseTime::NEVER).filter(|_| self.may_serve_stale(file, &state));
-                return cached.ok_or(SourceError::Unavailable);
-            }
-            Err(error) => return Err(self.mark_if_stale(file, error)),
-            Ok(info) => info,
-        };
-        self.admit_with_access(user, &info, Some(file), stamp);
-        info.access.ok_or(SourceError::UNSUPPORTED)
     }
 
     /// Marks the object as gone if `error` is `Stale` or `BadHandle`. Returns `error` unchanged.
     pub(crate) fn mark_if_stale(&self, file: &CachedFile, error: SourceError) -> SourceError {
         if matches!(error, SourceError::Stale | SourceError::BadHandle) {
-            file.state().gone = true;
+            self.mark_gone(&mut file.state());
         }
         error
+    }
+
+    pub(super) fn mark_gone(&self, state: &mut FileState) {
+        state.gone = true;
+        // Voids the validation of the pages that list the object.
+        self.next_mutation_seq();
     }
 }

@@ -15,7 +15,6 @@ use forebay_meta::state::NodeId;
 use forebay_store::ChunkKey;
 
 use super::source::ClusterSource;
-use crate::single_flight::SingleFlight;
 
 /// A read is hedged to the source after this multiple of the peer's 95th-percentile latency, within the bounds below.
 /// Hedging sooner would fetch data twice whenever nodes are busy.
@@ -76,24 +75,15 @@ pub struct ClusterContext {
     /// The source, with requests routed through file owners.
     pub source: Arc<ClusterSource>,
     pub chunks: Arc<dyn ChunkPeers>,
-    /// The fills in flight for chunks that this node owns.
-    pub(crate) fills: SingleFlight<ChunkKey, Filled>,
+
     /// Hashes of chunks that were recently fetched from peers. A chunk that is fetched again is also cached on NVMe.
     recent: Arc<[AtomicU64]>,
-}
-
-/// The result of a fill.
-#[derive(Clone, Debug)]
-pub(crate) struct Filled {
-    pub(crate) bytes: Bytes,
-    /// The bytes are the complete chunk of the requested version.
-    pub(crate) matches: bool,
 }
 
 impl ClusterContext {
     pub fn new(source: Arc<ClusterSource>, chunks: Arc<dyn ChunkPeers>) -> Self {
         let recent = (0..RECENT_SLOTS).map(|_| AtomicU64::new(0)).collect();
-        Self { source, chunks, fills: SingleFlight::default(), recent }
+        Self { source, chunks, recent }
     }
 
     pub fn coherence(&self) -> &Arc<Coherence> {

@@ -2,6 +2,7 @@
 
 pub(crate) mod context;
 pub mod handoff;
+mod ownership;
 mod peers;
 mod replies;
 pub(crate) mod source;

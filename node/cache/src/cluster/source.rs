@@ -544,6 +544,10 @@ impl RemoteSource for ClusterSource {
         // COMMIT usually precedes a close, after which other clients read the file, so the shared intent ends now.
         if let Ok(key) = self.key(file) {
             self.writes.finish(key);
+            // The file owner caches the attributes.
+            if let (Ok(committed), Route::Mine) = (&committed, self.coherence.route(key)) {
+                self.report([(file, &committed.attributes)]).await;
+            }
         }
         committed
     }

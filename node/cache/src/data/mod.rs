@@ -1,8 +1,8 @@
 //! File data: reads from RAM or NVMe, coalesced fetches on a miss, and read-ahead.
 
 mod atime;
-mod cluster;
 mod fetch_permit;
+mod fill;
 mod open;
 mod prefetch;
 
@@ -17,20 +17,17 @@ use forebay_store::{Cache, ChunkKey, Placement, Tier};
 use forebay_telemetry::trace;
 use forebay_vfs::{
     Credentials, FileAttributes, SourceError,
-    remote::{AttributeSource, Data, Purpose, RequestContext},
+    remote::{Data, Purpose, RequestContext},
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use self::{atime::AtimeTracker, fetch_permit::FetchPermit};
-pub(crate) use self::{
-    cluster::{ChunkSpec, FillError},
-    open::StalePolicy,
-};
+pub(crate) use self::open::{Opening, StalePolicy};
+use self::{atime::AtimeTracker, fetch_permit::FetchPermit, fill::Fetched};
 use crate::{
     CHUNK, OnPartition, WaitCause,
     attributes::AttributeCache,
     context::Context,
-    file::{CachedFile, Freshness, ReplyOrigin, RequestStamp, Validated},
+    file::{CachedFile, ChunkOrigin, Freshness, ReplyOrigin, RequestStamp, Validated},
     for_client,
     ledger::Item,
     policy::version_of,
@@ -82,20 +79,6 @@ pub(crate) enum Intent {
     Pin,
 }
 
-impl ChunkTarget {
-    /// The chunk's offset in the file.
-    pub(crate) fn offset(&self) -> u64 {
-        u64::from(self.key.index) * CHUNK
-    }
-}
-
-/// A fetched chunk that is to be cached.
-pub(crate) struct ToCache {
-    pub(crate) key: ChunkKey,
-    pub(crate) bytes: Bytes,
-    pub(crate) placement: Placement,
-}
-
 /// The result of warming a chunk, with its length in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WarmChunk {
@@ -111,7 +94,9 @@ pub(crate) struct DataCache {
     /// The number under which the chunk store accounts for this export's data.
     pub(crate) export: u64,
     /// Fetches in flight, by chunk and mutation epoch: a fetch that began before a mutation is not joined after it.
-    fetching: SingleFlight<(ChunkKey, u64), Bytes>,
+    fetching: SingleFlight<(ChunkKey, u64), Fetched>,
+    /// The fills in flight for chunks that this node owns, which peers join too.
+    fills: SingleFlight<ChunkKey, Fetched>,
     atimes: AtimeTracker,
     /// Permits for read-ahead.
     readahead_permits: Arc<Semaphore>,
@@ -140,6 +125,7 @@ impl DataCache {
             cache,
             export,
             fetching: SingleFlight::default(),
+            fills: SingleFlight::default(),
             atimes: AtimeTracker::new(url),
             readahead_permits: Arc::new(Semaphore::new(readahead_limit(ram))),
             readahead_limit: readahead_limit(ram),
@@ -181,12 +167,27 @@ impl DataCache {
         Some((part, end == size))
     }
 
-    /// Counts bytes served from RAM. The first read of a prefetched chunk counts as served from the source.
+    /// Counts bytes served from RAM. The first read of a prefetched chunk counts for the chunk's origin.
     fn count_ram(&self, file: &CachedFile, index: u32, bytes: u64) {
-        // In a cluster the fetch of a chunk counts the bytes, because it knows their origin.
-        let is_first = self.take_unread(file, index) && (self.context.cluster.is_none() || file.is_small());
-        let counter = if is_first { &self.context.counters.source_bytes } else { &self.context.counters.ram_bytes };
-        counter.increment(bytes);
+        match self.take_unread(file, index) {
+            Some(origin) => self.count_fetched(origin, bytes),
+            None => self.context.counters.ram_bytes.increment(bytes),
+        }
+    }
+
+    fn count_fetched(&self, origin: ChunkOrigin, bytes: u64) {
+        if origin == ChunkOrigin::Source {
+            self.context.counters.source_bytes.increment(bytes);
+        }
+    }
+
+    /// A small file's data for a peer, if it is in RAM.
+    pub(crate) fn pass_small(&self, file: &CachedFile, version_id: u64, size: u64) -> Option<Bytes> {
+        let data = self.whole_in_ram(file, version_id, 0, size)?;
+        if let Some(origin) = self.take_unread(file, 0) {
+            self.count_passed(origin, size);
+        }
+        Some(data)
     }
 
     /// Whether a chunk is in RAM or on NVMe.
@@ -283,7 +284,7 @@ impl DataCache {
             tokio::time::timeout(READ_WAIT, fetch).await.map(|fetched| (fetched, joined))
         };
         // A joined fetch may have been refused as read-ahead, or denied to another user.
-        let needs_own_fetch = |(fetched, joined): &(Result<Bytes, SourceError>, bool)| {
+        let needs_own_fetch = |(fetched, joined): &(Result<Fetched, SourceError>, bool)| {
             *joined && fetched.as_ref().is_err_and(|error| *error != SourceError::Stale)
         };
         let began = Instant::now();
@@ -298,13 +299,10 @@ impl DataCache {
             Ok((fetched, _)) => fetched?,
             Err(_) => return Err(SourceError::Unavailable),
         };
-        let part = slice(&chunk, &range);
+        let part = slice(&chunk.bytes, &range);
         // The fetch may have started as read-ahead, but the chunk has now been read.
         self.take_unread(file, target.key.index);
-        if self.context.cluster.is_none() {
-            // In a cluster the fetch counts the bytes, because it knows their origin.
-            self.context.counters.source_bytes.increment(part.len() as u64);
-        }
+        self.count_fetched(chunk.origin, part.len() as u64);
         Ok(part)
     }
 
@@ -317,7 +315,9 @@ impl DataCache {
         range: Range<u64>,
     ) -> Result<Bytes, SourceError> {
         let count = u32::try_from(range.end - range.start).unwrap_or(u32::MAX);
-        self.read_from_source(&for_client(user), file, index * CHUNK + range.start, count).await
+        let bytes = self.read_from_source(&for_client(user), file, index * CHUNK + range.start, count).await?;
+        self.count_fetched(ChunkOrigin::Source, bytes.len() as u64);
+        Ok(bytes)
     }
 
     /// Reads from the source without caching the data.
@@ -335,11 +335,7 @@ impl DataCache {
             .read(ctx, &file.id(), offset, count)
             .await
             .map_err(|error| self.attributes.mark_if_stale(file, error))?;
-        // In a cluster, `ClusterSource` has already reported the version.
-        if self.context.cluster.is_none() {
-            self.attributes.observe(file, &mut file.state(), (&read.attributes, stamp), &AttributeSource::Source);
-        }
-        self.context.counters.source_bytes.increment(read.data.bytes.len() as u64);
+        self.attributes.observe_as_owner(file, &read.attributes, stamp);
         self.atimes.record_read(file.key());
         Ok(read.data.bytes)
     }
@@ -363,47 +359,22 @@ impl DataCache {
         file: &Arc<CachedFile>,
         target: ChunkTarget,
         guard: impl Send + 'static,
-    ) -> (Flight<Bytes>, bool) {
+    ) -> (Flight<Fetched>, bool) {
         let (fetch, leader) = self.fetching.join((target.key, target.epoch));
         let Some(mut leader) = leader else { return (fetch, true) };
         let (this, file) = (self.clone(), file.clone());
         tokio::spawn(trace::propagate(async move {
             let mut permit = FetchPermit::acquire(&this.fetch_permits).await;
-            let (read, to_cache) = match &this.context.cluster {
-                None => permit.during(this.fetch_from_source(&ctx, &file, target)).await,
-                Some(cluster) => permit.during(this.fetch_in_cluster(cluster, &ctx, &file, target)).await,
-            };
+            let (read, to_cache) = permit.during(this.fetch_chunk(&ctx, &file, target)).await;
             if read.is_err() && ctx.purpose == Purpose::Ahead {
                 this.context.ledger.record_failure(Item::Chunk(file.key().into(), target.key.index));
             }
-            // Readers get the data first. The permit is held until the cache has room for it.
+            // Readers get the data first.
             leader.publish(read);
-            if let Some(ToCache { key, bytes, placement }) = to_cache {
-                permit.reacquire().await;
-                this.insert_chunk(key, bytes, placement).await;
-            }
+            this.store(to_cache, permit).await;
             drop((leader, guard));
         }));
         (fetch, false)
-    }
-
-    /// Fetches a chunk on a standalone node. Returns the data and what to cache, if anything.
-    async fn fetch_from_source(
-        &self,
-        ctx: &RequestContext,
-        file: &CachedFile,
-        target: ChunkTarget,
-    ) -> (Result<Bytes, SourceError>, Option<ToCache>) {
-        let stamp = self.attributes.stamp_request();
-        let count = u32::try_from(target.length).unwrap_or(0);
-        let read = match self.context.remote.fetch(ctx, &file.id(), target.offset(), count).await {
-            Ok(read) => read,
-            Err(error) => return (Err(self.attributes.mark_if_stale(file, error)), None),
-        };
-        self.atimes.record_read(file.key());
-        let bytes = read.data.bytes;
-        let slot = self.cache_slot(file, &read.attributes, stamp, u64::from(target.key.index), bytes.len() as u64);
-        (Ok(bytes.clone()), slot.map(|(key, placement)| ToCache { key, bytes, placement }))
     }
 
     /// Ensures that a chunk is cached. `guard` is released once the cache has accepted it. Also returns `Unavailable`
@@ -422,12 +393,12 @@ impl DataCache {
             }
             return Ok(WarmChunk::Present(target.length));
         }
-        let bytes = self.fetch(for_client(user), file, target, guard).0.await?;
+        let bytes = self.fetch(for_client(user), file, target, guard).0.await?.bytes;
         Ok(WarmChunk::Fetched(bytes.len() as u64))
     }
 
-    /// The key and placement for data that arrived with `attributes`; `None` unless it is a complete chunk of the
-    /// current version.
+    /// The key for data that arrived with `attributes`, and whether it belongs on NVMe; `None` unless it is a complete
+    /// chunk of the current version.
     fn cache_slot(
         &self,
         file: &CachedFile,
@@ -435,7 +406,7 @@ impl DataCache {
         stamp: RequestStamp,
         index: u64,
         length: u64,
-    ) -> Option<(ChunkKey, Placement)> {
+    ) -> Option<(ChunkKey, bool)> {
         let mut state = file.state();
         // A reply from the file owner has already been applied.
         let is_from_owner =
@@ -453,7 +424,7 @@ impl DataCache {
         }
         let key = chunk_key(file, state.version_id(), index)?;
         // Data from the file owner is on that node's NVMe, so it stays in RAM here.
-        Some((key, self.placement(state.version.is_stable() && !is_from_owner)))
+        Some((key, state.version.is_stable() && !is_from_owner))
     }
 
     pub(crate) async fn insert_chunk(&self, key: ChunkKey, bytes: Bytes, placement: Placement) {
@@ -480,9 +451,13 @@ impl DataCache {
         if length != attributes.size || length > CHUNK {
             return;
         }
-        if let Some((key, placement)) = self.cache_slot(file, attributes, stamp, 0, length) {
+        if let Some((key, durable)) = self.cache_slot(file, attributes, stamp, 0, length) {
             file.state().set_unread(0);
-            self.insert_chunk(key, data.bytes.clone(), placement).await;
+            if matches!(stamp.origin, ReplyOrigin::Owner { .. }) {
+                file.state().set_unread_origin(0, ChunkOrigin::Peer);
+                self.context.counters.peer_bytes.increment(length);
+            }
+            self.insert_chunk(key, data.bytes.clone(), self.placement(durable)).await;
         }
     }
 

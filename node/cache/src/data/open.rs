@@ -1,4 +1,7 @@
-//! OPEN by filehandle: one round trip revalidates the file, and fetches the access mask and a small file's data.
+//! The revalidation of a file for an open. One round trip also fetches the access mask and a small file's data.
+//!
+//! A client reads by the size that it was given at the open, so attributes of a version that the source no longer has
+//! may be served only together with all of that version's data.
 
 use std::{sync::Arc, time::Instant};
 
@@ -9,9 +12,23 @@ use forebay_vfs::{
 
 use super::DataCache;
 use crate::{
-    file::{CachedFile, FileState, Freshness, RequestStamp, digest},
-    policy::SMALL_FILE_MAX,
+    CHUNK,
+    file::{CachedFile, FileState, Freshness, RequestStamp},
+    policy::{Consistency, SMALL_FILE_MAX},
 };
+
+/// A larger file is revalidated at each open even if it is cached. That costs little beside reading it, and a long read
+/// may well outlast the attribute timeout or a chunk's stay in the cache.
+const WHOLE_FILE_MAX: u64 = 64 << 20;
+
+/// How certain it is that a call begins the use of an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Opening {
+    /// An OPEN.
+    Certain,
+    /// A call that may also be a `stat`, as with NFSv3, or a prediction.
+    Possible,
+}
 
 /// What an OPEN does if the source is unreachable and the policy's `serve_stale` has not run out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,28 +61,32 @@ impl DataCache {
         file
     }
 
-    /// Revalidates an object as an OPEN requires, and piggybacks the access mask and the data of a small file.
+    /// Revalidates an object for an OPEN that `began` then, and piggybacks the access mask and the data of a small file.
     pub(crate) async fn revalidate_for_open(
         self: &Arc<Self>,
         user: &Credentials,
         file: &Arc<CachedFile>,
         stale: StalePolicy,
+        began: Instant,
     ) -> Result<(), SourceError> {
-        let now = Instant::now();
-        let (fresh, cached, read) = {
+        // An append at an outdated size would overwrite data, which no attribute timeout may allow.
+        if stale == StalePolicy::Refuse && self.context.policy().consistency == Consistency::Scratch {
+            return self.attributes.access_at_source(user, file).await.map(drop);
+        }
+        let (need, fresh, cached, read) = {
             let state = file.state();
             if state.gone {
                 return Err(SourceError::Stale);
             }
-            let fresh = self.attributes.is_valid(file, &state, Freshness::Open, now);
-            let has_access = state.access(digest(user), self.attributes.access_cutoff(file, now)).is_some();
-            (fresh, has_access, self.piggyback_len(file, &state))
+            let need = self.freshness_to_open(file, &state, Opening::Certain, began);
+            let has_access = self.attributes.cached_access(user, file, &state, began).is_some();
+            (need, self.attributes.is_valid(file, &state, need, began), has_access, self.piggyback_len(file, &state))
         };
         if fresh && cached && read == 0 {
             return Ok(());
         }
-        if !fresh && cached && read == 0 {
-            let is_stale = self.attributes.revalidate_or_stale(user, file, Freshness::Open).await?.is_stale;
+        if cached && read == 0 {
+            let is_stale = self.attributes.revalidate_since(user, file, need, began).await?.is_stale;
             return if is_stale { stale.check() } else { Ok(()) };
         }
         let stamp = self.attributes.stamp_request();
@@ -83,6 +104,43 @@ impl DataCache {
             }
             Err(error) => Err(self.attributes.mark_if_stale(file, error)),
         }
+    }
+
+    /// How fresh an object's attributes must be for an open.
+    pub(crate) fn freshness_to_open(
+        &self,
+        file: &CachedFile,
+        state: &FileState,
+        opening: Opening,
+        now: Instant,
+    ) -> Freshness {
+        // Attributes that are about to expire would be revalidated in the middle of the client's reads.
+        let is_servable = || self.is_whole(file, state) && !state.is_expiring(now);
+        match (file.kind(), opening) {
+            // The target of a replaced link may be gone, and clients do not retry after ENOENT.
+            (FileKind::Symlink, _) => Freshness::Recent,
+            (FileKind::Regular, Opening::Certain) if !is_servable() => Freshness::Now,
+            (FileKind::Regular, Opening::Possible) if !is_servable() => Freshness::Recent,
+            _ => Freshness::Open,
+        }
+    }
+
+    /// Whether this node can serve all of the cached version without the source.
+    pub(crate) fn is_whole(&self, file: &CachedFile, state: &FileState) -> bool {
+        let size = state.attributes.size;
+        size <= WHOLE_FILE_MAX && (0..size.div_ceil(CHUNK)).all(|index| self.has_chunk(file, state.version_id(), index))
+    }
+
+    /// Revalidates an object for an open without a piggyback.
+    pub(crate) async fn revalidate_attributes_for_open(
+        &self,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+        opening: Opening,
+        began: Instant,
+    ) -> Result<(), SourceError> {
+        let need = self.freshness_to_open(file, &file.state(), opening, began);
+        self.attributes.revalidate_since(user, file, need, began).await.map(drop)
     }
 
     /// The number of bytes to piggyback on an OPEN: all of a small file that is not cached, otherwise 0.

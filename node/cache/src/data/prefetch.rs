@@ -8,7 +8,7 @@ use forebay_vfs::Credentials;
 use super::{ChunkTarget, DataCache};
 use crate::{
     CHUNK,
-    file::CachedFile,
+    file::{CachedFile, ChunkOrigin},
     ledger::{Item, Mechanism, QUEUE_TIMEOUT, data_cost},
     readahead::Extent,
     speculative,
@@ -154,12 +154,10 @@ impl DataCache {
         }
     }
 
-    /// Records a read of a chunk. Returns whether it is the first read of a prefetched one.
-    pub(super) fn take_unread(&self, file: &CachedFile, index: u32) -> bool {
-        let was_unread = file.state().take_unread(index);
-        if was_unread {
-            self.context.ledger.record_use([Item::Chunk(file.key().into(), index)]);
-        }
-        was_unread
+    /// Records a read of a chunk. Returns its origin if it is the first read of a prefetched one.
+    pub(super) fn take_unread(&self, file: &CachedFile, index: u32) -> Option<ChunkOrigin> {
+        let origin = file.state().take_unread_origin(index)?;
+        self.context.ledger.record_use([Item::Chunk(file.key().into(), index)]);
+        Some(origin)
     }
 }

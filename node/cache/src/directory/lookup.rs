@@ -12,10 +12,10 @@ use forebay_vfs::{
 use super::DirectoryCache;
 use crate::{
     NO_ENTRY,
-    data::StalePolicy,
-    file::{CachedFile, CoarseTime, Freshness, RequestStamp, digest},
+    data::{Opening, StalePolicy},
+    file::{CachedFile, CoarseTime, FileState, Found, Freshness, RequestStamp, digest},
     for_client,
-    policy::LookupCache,
+    policy::{Consistency, LookupCache},
 };
 
 const NO_ACCESS: SourceError = SourceError::Errno(libc::EACCES);
@@ -61,6 +61,53 @@ impl DirectoryCache {
                 Some(file) => CachedName::Positive(file),
                 None => CachedName::Uncached,
             },
+        }
+    }
+
+    /// Whether a dentry that leads to this object is recent enough. A file system can be mounted on a directory without
+    /// a change of the parent, so such a dentry has a timeout of its own.
+    pub(crate) fn is_name_current(&self, file: &CachedFile) -> bool {
+        let is_current = |named_at: Instant| {
+            named_at.elapsed() < self.context.policy().max_timeout(FileKind::Directory)
+                && !self.attributes.horizons.covers_all(named_at)
+        };
+        file.kind() != FileKind::Directory || named_at(file).is_some_and(is_current)
+    }
+
+    /// The parent and the name of a directory whose dentry has used up half of its timeout.
+    pub(crate) fn ageing_name(&self, file: &CachedFile) -> Option<(Arc<CachedFile>, Bytes)> {
+        let Found { parent, name, requested_at } = *file.state().cold()?.found.clone()?;
+        let is_ageing = requested_at.elapsed() > self.context.policy().max_timeout(FileKind::Directory) / 2
+            || self.attributes.horizons.covers_all(requested_at);
+        Some((self.attributes.table.peek(parent).filter(|_| is_ageing)?, name))
+    }
+
+    /// Resolves a name at the source itself. A directory that was found there since `began` is not looked up again.
+    pub(crate) async fn lookup_at_source(
+        self: &Arc<Self>,
+        user: &Credentials,
+        dir: &Arc<CachedFile>,
+        name: &[u8],
+        began: Instant,
+    ) -> Result<Arc<CachedFile>, SourceError> {
+        if dir.kind() != FileKind::Directory {
+            return Err(NOT_DIRECTORY);
+        }
+        if let CachedName::Positive(child) = self.cached_name(dir, name)
+            && named_at(&child) >= Some(began)
+            && dir.state().asked >= Some(began)
+        {
+            return Ok(child);
+        }
+        let (stamp, options) =
+            (self.attributes.stamp_request(), LookupOptions { access: true, ..LookupOptions::default() });
+        match self
+            .attributes
+            .lookup_at_source(user, LookupTarget::Name(dir.id(), Bytes::copy_from_slice(name)), options)
+            .await
+        {
+            Ok(reply) => self.cache_lookup(user, dir, name, &reply, stamp).await.map(|(file, _)| file),
+            Err(error) => Err(self.attributes.mark_if_stale(dir, error)),
         }
     }
 
@@ -133,7 +180,7 @@ impl DirectoryCache {
     }
 
     /// Caches the result of a lookup. Returns the object and the directory's change attribute.
-    pub(super) async fn cache_lookup(
+    pub(crate) async fn cache_lookup(
         &self,
         user: &Credentials,
         dir: &Arc<CachedFile>,
@@ -149,6 +196,7 @@ impl DirectoryCache {
         match &reply.object {
             Ok(object) => {
                 let file = self.data.admit_object(user, object, None, stamp).await;
+                record_name(&file, (dir, name), stamp);
                 if let Some(version_id) = current {
                     self.set_name_if(dir, name, Some(file.key()), stamp, version_id);
                 }
@@ -216,7 +264,10 @@ impl DirectoryCache {
         if dir.kind() != FileKind::Directory {
             return Err(NOT_DIRECTORY);
         }
-        if let Some(found) = self.open_now(user, dir, name) {
+        // Under `read-mostly`, the attributes that suffice for a reader are too old for a writer.
+        let may_hit = stale == StalePolicy::Serve || self.context.policy().consistency != Consistency::Scratch;
+        let (began, open_now) = (Instant::now(), |began| self.open_since(user, dir, name, began).filter(|_| may_hit));
+        if let Some(found) = open_now(began) {
             return Ok(found);
         }
         // An OPEN for writing always asks the source whether the name is missing.
@@ -233,12 +284,12 @@ impl DirectoryCache {
         let (flight, mut leader) = self.opening.join(key.clone());
         if leader.is_none() {
             let _ = flight.await;
-            if let Some(found) = self.open_now(user, dir, name) {
+            if let Some(found) = open_now(began) {
                 return Ok(found);
             }
             leader = self.opening.join(key.clone()).1;
         }
-        let found = self.open_uncached(user, dir, &key.1, stale).await;
+        let found = self.open_uncached(user, (dir, &key.1), stale, began).await;
         drop(leader);
         found
     }
@@ -254,14 +305,22 @@ impl DirectoryCache {
 
     /// The result of [`DirectoryCache::open_by_name`], if the directory and the file are fresh enough for an OPEN.
     pub(crate) fn open_now(&self, user: &Credentials, dir: &CachedFile, name: &[u8]) -> Option<(Arc<CachedFile>, u64)> {
-        let now = Instant::now();
-        let change = self.searchable_change(user, dir, now)?;
+        self.open_since(user, dir, name, Instant::now())
+    }
+
+    fn open_since(
+        &self,
+        user: &Credentials,
+        dir: &CachedFile,
+        name: &[u8],
+        began: Instant,
+    ) -> Option<(Arc<CachedFile>, u64)> {
+        let change = self.searchable_change(user, dir, began)?;
         let CachedName::Positive(file) = self.cached_name(dir, name) else { return None };
         let ready = {
             let state = file.state();
-            self.attributes.is_valid(&file, &state, Freshness::Open, now)
-                && state.access(digest(user), self.attributes.access_cutoff(&file, now)).is_some()
-                && self.data.piggyback_len(&file, &state) == 0
+            self.is_fresh_to_open(&file, &state, began)
+                && self.attributes.cached_access(user, &file, &state, began).is_some()
         };
         ready.then(|| {
             self.context.counters.name_hits.increment(1);
@@ -269,22 +328,28 @@ impl DirectoryCache {
         })
     }
 
+    fn is_fresh_to_open(&self, file: &CachedFile, state: &FileState, began: Instant) -> bool {
+        self.attributes.is_valid(file, state, self.data.freshness_to_open(file, state, Opening::Certain, began), began)
+    }
+
     async fn open_uncached(
         self: &Arc<Self>,
         user: &Credentials,
-        dir: &Arc<CachedFile>,
-        name: &Bytes,
+        (dir, name): (&Arc<CachedFile>, &Bytes),
         stale: StalePolicy,
+        began: Instant,
     ) -> Result<(Arc<CachedFile>, u64), SourceError> {
-        let began = Instant::now();
         let cached = match self.cached_name(dir, name) {
             CachedName::Positive(file) => Some(file),
             _ => None,
         };
-        // If this node owns both the directory and the file, one request covers both.
-        let remote_file =
-            cached.as_ref().filter(|file| [dir, *file].iter().any(|it| !self.context.is_owner(it.cluster_key())));
-        let (lookup, refreshed) = match remote_file {
+        // One request covers the directory and the file if this node owns both. If only the file's version is in doubt,
+        // its revalidation is shared with other opens instead.
+        let is_separate = |file: &&Arc<CachedFile>| {
+            [dir, *file].iter().any(|it| !self.context.ownership.is_owner(it.cluster_key()))
+                || !file.is_small() && self.searchable_change(user, dir, began).is_some()
+        };
+        let (lookup, refreshed) = match cached.as_ref().filter(is_separate) {
             None => {
                 // The size of an uncached file is unknown. Most files are small, and the source sends no more than
                 // exists.
@@ -299,19 +364,22 @@ impl DirectoryCache {
                         None => self.lookup_for_open(user, dir, name, 0).await,
                     }
                 };
-                let (lookup, refreshed) = tokio::join!(lookup, self.data.revalidate_for_open(user, file, stale));
+                let (lookup, refreshed) = tokio::join!(lookup, self.data.revalidate_for_open(user, file, stale, began));
                 (lookup, Some((file, refreshed)))
             }
         };
         let (found, change, is_current) = lookup?;
         match refreshed {
             _ if !is_current => stale.check()?,
+            // The caller resolves the name of a vanished file again.
+            Some((_, Err(SourceError::Stale))) if !found.state().has_names() => {}
             Some((file, refreshed)) if Arc::ptr_eq(file, &found) => refreshed?,
             // The directory's owner is authoritative only for the name, not for the file's attributes.
-            _ if self.context.cluster.is_some()
-                && !self.attributes.is_valid(&found, &found.state(), Freshness::Open, began) =>
-            {
-                self.data.revalidate_for_open(user, &found, stale).await?;
+            _ if !self.is_fresh_to_open(&found, &found.state(), began) => {
+                match self.data.revalidate_for_open(user, &found, stale, began).await {
+                    Err(SourceError::Stale) => {}
+                    refreshed => refreshed?,
+                }
             }
             _ => {}
         }
@@ -365,14 +433,27 @@ impl DirectoryCache {
             |file: &Arc<CachedFile>| self.attributes.confirm_grant(file, &mut file.state(), &info.attributes, stamp);
         let file = match &info.attributes_from {
             // Without a grant from the file owner, a mutation may be in flight without this node's knowledge.
-            AttributeSource::Source if !self.context.is_owner(FileKey::of_digest(key)) => {
+            AttributeSource::Source if !self.context.ownership.is_owner(FileKey::of_digest(key)) => {
                 self.attributes.table.get(key).filter(confirm).unwrap_or_else(|| admit(&AttributeSource::Tentative))
             }
             origin => admit(origin),
         };
+        record_name(&file, (dir, name), stamp);
         if let Some(version_id) = current {
             self.set_name_if(dir, name, Some(file.key()), stamp, version_id);
         }
         file
+    }
+}
+
+fn named_at(dir: &CachedFile) -> Option<Instant> {
+    Some(dir.state().cold()?.found.as_ref()?.requested_at)
+}
+
+/// Records that a request has found an object under a name in a directory.
+pub(crate) fn record_name(file: &CachedFile, (dir, name): (&CachedFile, &[u8]), stamp: RequestStamp) {
+    if file.kind() == FileKind::Directory && named_at(file) < Some(stamp.at) {
+        let found = Found { parent: dir.key(), name: Bytes::copy_from_slice(name), requested_at: stamp.at };
+        file.state().cold_mut().found = Some(Box::new(found));
     }
 }

@@ -15,7 +15,10 @@ use forebay_vfs::{
     volume::{EntrySink, ListLimits, Object},
 };
 
-pub(crate) use self::{lookup::CachedName, speculation::relisting_cost};
+pub(crate) use self::{
+    lookup::{CachedName, record_name},
+    speculation::relisting_cost,
+};
 use crate::{
     attributes::AttributeCache,
     context::Context,
@@ -32,6 +35,9 @@ use crate::{
 const PAGE_BYTES: usize = 256 << 10;
 /// How long a call waits for another call's READDIR of the same page, which the source may have lost.
 const FOLLOWER_WAIT: Duration = Duration::from_secs(1);
+
+/// How long a listing waits for the entries that the source has delayed.
+const RETRY_WAIT: Duration = Duration::from_secs(1);
 
 /// Current attributes, by object key.
 type FreshAttributes = std::collections::HashMap<u128, FileAttributes>;
@@ -115,24 +121,22 @@ impl DirectoryCache {
         // Entries beyond what fits in the reply would be resolved in vain.
         let likely = (bytes / ENTRY_BYTES).max(REVALIDATE_MAX);
         let (mut cookie, mut taken) = (cookie, 0);
+        let mut has_vanished = false;
         let mut waits =
             if is_shareable && self.context.policy().consistency != Consistency::Strict { WAITS_MAX } else { 0 };
         loop {
-            // In a cluster, a page's entries are revalidated at their file owners in one batch.
-            let fit = if taken < likely && self.context.cluster.is_none() {
-                (likely - taken).max(REVALIDATE_MAX)
-            } else {
-                likely
-            };
-            let cached = if is_shareable { self.part_now(dir, cookie, fit.min(max - taken).max(1)) } else { None };
+            let cached = if is_shareable { self.part_now(dir, cookie, likely.min(max - taken).max(1)) } else { None };
             let invalid = match &cached {
                 Some((resolved, _)) if want_files => self.invalid_entries(resolved),
                 _ => InvalidEntries::default(),
             };
             // Fetching the page again is cheaper than revalidating many entries, unless it is listed repeatedly.
-            let is_cheap =
-                |resolved: &ResolvedPage| invalid.targets.len() <= REVALIDATE_MAX || self.is_relisted(resolved);
-            let cached = cached.filter(|(resolved, _)| is_cheap(resolved));
+            let is_cheap = |resolved: &ResolvedPage| {
+                invalid.targets.is_empty()
+                    || (invalid.targets.len() <= REVALIDATE_MAX || self.is_relisted(resolved))
+                        && !self.is_worth_relisting(resolved, &invalid)
+            };
+            let cached = cached.filter(|(resolved, _)| !has_vanished && is_cheap(resolved));
             let was_cached = cached.is_some();
             let (needs_request, mut leader) = (if was_cached { !invalid.targets.is_empty() } else { taken == 0 }, None);
             if needs_request && waits > 0 {
@@ -154,12 +158,15 @@ impl DirectoryCache {
                 None if taken > 0 => return Ok(false),
                 None => self.fetch_page(&for_client(user), dir, (cookie, bytes), is_shareable, want_files).await?,
             };
-            let fresh = if is_fresh {
-                FreshAttributes::new()
-            } else {
+            let fresh = if was_cached {
                 self.fetch_attributes(&for_client(user), &invalid.targets).await
+            } else {
+                Some(FreshAttributes::new())
             };
             drop(leader);
+            has_vanished = fresh.is_none();
+            // The name of a vanished entry may lead to another object by now, so only the source can list the page.
+            let Some(fresh) = fresh else { continue };
             let mut invalid = invalid.indices.into_iter().peekable();
             for entry in resolved.entries() {
                 let (index, next) = (entry.index, entry.cookie);
@@ -199,7 +206,15 @@ impl DirectoryCache {
         cookie: u64,
         refetch: bool,
     ) -> Result<ResolvedPage, SourceError> {
-        match self.page_now(dir, cookie).filter(|_| !refetch) {
+        // Other nodes' objects are not revalidated, because every node walks the tree.
+        let is_current = |(page, _): &(ResolvedPage, u64)| {
+            let now = Instant::now();
+            page.files().filter(|(_, file)| self.context.ownership.is_owner(file.cluster_key())).all(|(_, file)| {
+                let state = file.state();
+                !state.gone && self.attributes.is_valid(file, &state, Freshness::Timeout, now)
+            })
+        };
+        match self.page_now(dir, cookie).filter(|page| !refetch && is_current(page)) {
             Some((resolved, _)) => Ok(resolved),
             None => {
                 let is_shareable = self.attributes.access(user, dir).await?.execute;
@@ -208,30 +223,35 @@ impl DirectoryCache {
         }
     }
 
-    /// Fetches current attributes from the file owners.
-    async fn fetch_attributes(self: &Arc<Self>, ctx: &RequestContext, targets: &[LookupTarget]) -> FreshAttributes {
-        let mut fresh = FreshAttributes::new();
+    /// Fetches current attributes from the file owners. `None` if one of the objects has vanished.
+    async fn fetch_attributes(
+        self: &Arc<Self>,
+        ctx: &RequestContext,
+        targets: &[LookupTarget],
+    ) -> Option<FreshAttributes> {
+        let (mut fresh, mut has_vanished) = (FreshAttributes::new(), false);
         if targets.is_empty() {
-            return fresh;
+            return Some(fresh);
         }
         let stamp = self.attributes.stamp_request();
-        let Ok(replies) = self.context.remote.lookup_attributes_many(ctx, targets, LookupOptions::default()).await
-        else {
-            return fresh;
-        };
-        for object in replies.into_iter().filter_map(|reply| reply.and_then(|reply| reply.object).ok()) {
-            let file = self.attributes.admit(&object.id, &object.attributes, stamp, &object.attributes_from);
-            fresh.insert(file.key(), object.attributes);
+        let replies = self.context.remote.lookup_attributes_many(ctx, targets, LookupOptions::default()).await;
+        for reply in replies.unwrap_or_default() {
+            match reply.and_then(|reply| reply.object) {
+                Ok(object) => {
+                    let file = self.attributes.admit(&object.id, &object.attributes, stamp, &object.attributes_from);
+                    has_vanished |= !file.state().has_names();
+                    fresh.insert(file.key(), object.attributes);
+                }
+                Err(error) => has_vanished |= matches!(error, SourceError::Stale | SourceError::BadHandle),
+            }
         }
-        fresh
+        (!has_vanished).then_some(fresh)
     }
 
-    /// The entries of a page that need revalidation. Always empty on a standalone node.
+    /// The entries of a page that need revalidation.
     fn invalid_entries(&self, resolved: &ResolvedPage) -> InvalidEntries {
         let mut invalid = InvalidEntries::default();
-        if self.context.cluster.is_none() {
-            return invalid;
-        }
+
         // The stamp is taken before any entry is checked, so that the next call detects a concurrent change.
         let (stamp, now, policy) = (self.validation_stamp(), Instant::now(), self.context.policy());
         if stamp.is_some_and(|stamp| resolved.page.is_validated(&resolved.indices(), stamp, now)) {
@@ -240,7 +260,7 @@ impl DirectoryCache {
         let mut until = now + policy.max_timeout(FileKind::Regular);
         for (index, file) in resolved.files() {
             let state = file.state();
-            if self.attributes.is_valid(file, &state, Freshness::Timeout, now) {
+            if state.has_names() && self.attributes.is_valid(file, &state, Freshness::Timeout, now) {
                 until = until.min(state.valid_until(&policy).unwrap_or(now));
             } else {
                 invalid.indices.push(index);
@@ -253,11 +273,10 @@ impl DirectoryCache {
         invalid
     }
 
-    /// The current validation stamp, in a cluster.
     fn validation_stamp(&self) -> Option<ValidationStamp> {
-        let coherence = self.context.cluster.as_ref()?.coherence().stamp()?;
+        let ownership = self.context.ownership.stamp()?;
         let (mutation_seq, admitted) = self.attributes.generation();
-        Some(ValidationStamp { coherence, mutation_seq, admitted })
+        Some(ValidationStamp { ownership, mutation_seq, admitted })
     }
 
     /// Whether a page is listed from its start within `acregmin` of its fetch. Continuing in the middle of a page does
@@ -272,6 +291,7 @@ impl DirectoryCache {
     }
 
     /// A cached page and the directory's version ID, if the directory is valid and the page's objects are cached.
+    /// Their attributes may need revalidation.
     pub(crate) fn page_now(&self, dir: &CachedFile, cookie: u64) -> Option<(ResolvedPage, u64)> {
         self.part_now(dir, cookie, usize::MAX)
     }
@@ -287,21 +307,11 @@ impl DirectoryCache {
             state.version_id()
         };
         let part = self.pages.get(&(dir.key(), version_id, cookie))?;
-        let (policy, in_cluster) = (self.context.policy(), self.context.cluster.is_some());
-        let is_recent = part.page.age(now) < policy.acregmin;
+        let is_recent = part.page.age(now) < self.context.policy().acregmin
+            && !self.attributes.horizons.covers_all(part.page.requested_at);
         let resolved = part.resolve(limit, |key| match key {
-            Err(error) => (in_cluster || is_recent).then_some(Err(error)),
-            Ok(key) => {
-                let file = self.attributes.table.peek(key)?;
-                // In a cluster the caller revalidates the entries at their file owners if it needs attributes.
-                let can_serve = in_cluster || {
-                    let state = file.state();
-                    // A local mutation may have invalidated the attributes.
-                    let is_valid = !state.gone && state.asked.is_some();
-                    is_valid && (is_recent || state.is_fresh(&policy, Freshness::Timeout, now))
-                };
-                can_serve.then_some(Ok(file))
-            }
+            Ok(key) => self.attributes.table.peek(key).filter(|file| self.is_name_current(file)).map(Ok),
+            Err(error) => (is_recent && is_lasting(error)).then_some(Err(error)),
         })?;
         Some((resolved, version_id))
     }
@@ -319,15 +329,19 @@ impl DirectoryCache {
         self.context.counters.page_misses.increment((ctx.purpose == Purpose::Client).into());
         let verifier = if cookie == 0 { 0 } else { dir.state().verifier() };
         let stamp = self.attributes.stamp_request();
+        let (id, ownership) = (dir.id(), &self.context.ownership);
+        // A page brings no grants, so its attributes serve later calls only if this node owns all its objects.
+        let least = if needs_fresh && ownership.owners() > 1 { FRESH_PAGE_MIN } else { PAGE_BYTES };
+        let bytes = u32::try_from(bytes.max(least)).unwrap_or(u32::MAX);
         // The directory's owner may have the page cached, but with outdated attributes for other nodes' files.
-        let direct = self.context.cluster.as_ref().filter(|_| needs_fresh).map(|cluster| &cluster.source);
-        let id = dir.id();
-        let at_least = |least: usize| u32::try_from(bytes.max(least)).unwrap_or(u32::MAX);
-        let page = match direct {
-            Some(source) => source.read_directory_at_source(ctx, &id, cookie, verifier, at_least(FRESH_PAGE_MIN)).await,
-            None => self.context.remote.read_directory(ctx, &id, cookie, verifier, at_least(PAGE_BYTES)).await,
+        let page = match needs_fresh {
+            true => ownership.list_at_source(ctx, &id, (cookie, verifier), bytes).await,
+            false => self.context.remote.read_directory(ctx, &id, cookie, verifier, bytes).await,
         };
-        let page = page.map_err(|error| self.attributes.mark_if_stale(dir, error))?;
+        let mut page = page.map_err(|error| self.attributes.mark_if_stale(dir, error))?;
+        if page.fresh {
+            self.retry_entries(ctx, dir, &mut page).await;
+        }
         // A source that makes no progress would cause an endless loop.
         if !page.eof && page.entries.last().is_none_or(|last| last.cookie == cookie) {
             return Err(SourceError::Errno(libc::EIO));
@@ -337,7 +351,7 @@ impl DirectoryCache {
             state.cold_mut().verifier = page.verifier;
             // Keep the grant, which is stronger than the source's reply, if both show the same version and the grant
             // has been valid since before the request.
-            let is_granted = direct.is_some()
+            let is_granted = needs_fresh
                 && state.grant != 0
                 && state.asked.is_some_and(|validated_at| validated_at <= stamp.at)
                 && self.attributes.is_coherent(dir, &state)
@@ -360,6 +374,25 @@ impl DirectoryCache {
             self.pages.insert((dir.key(), version_id, cookie), page.part_from(0));
         }
         Ok(FetchedPage { page, version_id: current, is_fresh })
+    }
+
+    /// Looks up the entries again for which the source returned an error that says nothing about the name: a delay, or
+    /// the loss of an object that was replaced during the listing.
+    async fn retry_entries(&self, ctx: &RequestContext, dir: &CachedFile, page: &mut Page) {
+        let failed: Vec<_> = page
+            .entries
+            .iter_mut()
+            .filter(|entry| entry.object.as_ref().is_err_and(|error| !is_lasting(*error)))
+            .collect();
+        if failed.is_empty() {
+            return;
+        }
+        let targets: Vec<_> = failed.iter().map(|entry| LookupTarget::Name(dir.id(), entry.name.clone())).collect();
+        let replies = self.context.ownership.lookup_at_source(ctx, &targets, LookupOptions::default());
+        let Ok(Ok(replies)) = tokio::time::timeout(RETRY_WAIT, replies).await else { return };
+        for (entry, reply) in failed.into_iter().zip(replies) {
+            entry.object = reply.and_then(|reply| reply.object);
+        }
     }
 
     fn resolve_page(
@@ -408,28 +441,26 @@ impl DirectoryCache {
         if !want_files {
             return DirectoryEntry { cookie, name, fileid, kind, file: None };
         }
-        let is_valid = state.asked.is_some() && !state.gone;
+        let is_valid = !state.gone && !self.attributes.is_expired(&state);
+        // Without attributes the name is still listed, and the client requests them separately.
         let attributes = match validity {
-            EntryValidity::Validated if is_valid => Ok(&state.attributes),
-            _ if is_valid && (self.context.cluster.is_none() || self.attributes.is_coherent(file, &state)) => {
-                Ok(&state.attributes)
-            }
+            EntryValidity::Validated if is_valid => Some(&state.attributes),
+            _ if is_valid && self.attributes.is_coherent(file, &state) => Some(&state.attributes),
             EntryValidity::Unchecked { is_fresh, fresh } => {
-                let listed = entry.reply_attributes.filter(|_| is_fresh || self.context.cluster.is_none());
-                fresh.get(&file.key()).or(listed).ok_or(SourceError::Unavailable)
+                fresh.get(&file.key()).or(entry.reply_attributes.filter(|_| is_fresh))
             }
-            // The entry was invalidated after the check. The client requests its attributes separately.
-            EntryValidity::Validated => Err(SourceError::Unavailable),
+            EntryValidity::Validated => None,
         };
-        let attributes = match attributes {
-            Err(_) if state.gone => Err(SourceError::Stale),
-            Err(_) if self.context.cluster.is_none() => Ok(&state.attributes),
-            attributes => attributes,
-        };
+        let attributes = attributes.ok_or(SourceError::Unavailable);
         let file = attributes.map(|attributes| EntryObject::Told {
             id: file.id(),
             attributes: self.attributes.client_attributes(&state, attributes.clone()),
         });
         DirectoryEntry { cookie, name, fileid, kind, file: Some(file) }
     }
+}
+
+/// Whether the error of a directory entry will be the same when the name is looked up.
+fn is_lasting(error: SourceError) -> bool {
+    matches!(error, SourceError::MOVED | SourceError::Errno(libc::EACCES | libc::EPERM))
 }

@@ -28,23 +28,22 @@ pub(crate) fn relisting_cost(entries: usize) -> usize {
 }
 
 impl DirectoryCache {
-    /// Whether a listing from the source would revalidate an object. In a cluster a listing brings no grants, so it
-    /// revalidates only stable versions that need none or have one.
+    /// Whether a listing from the source would revalidate an object. It brings no grants, so of other nodes'
+    /// objects it revalidates only stable versions that have one.
     pub(crate) fn is_revalidated_by_listing(&self, file: &CachedFile, state: &FileState) -> bool {
-        state.version.is_stable() && self.attributes.is_coherent(file, state)
+        self.context.ownership.is_owner(file.cluster_key())
+            || state.version.is_stable() && self.attributes.is_coherent(file, state)
     }
 
     /// Whether listing a page again is cheaper than revalidating its `expired` entries at their file owners.
     ///
     /// Nodes share a revalidation, which takes a call for each owner, but not a listing. With at least as many expired
     /// entries as nodes, the source gets about as many calls even if every node lists the page.
-    fn is_worth_relisting(&self, page: &ResolvedPage, expired: &InvalidEntries) -> bool {
-        let ring = self.context.cluster.as_ref().and_then(|cluster| cluster.coherence().ring());
-        let nodes = ring.map_or(1, |ring| ring.members().len());
+    pub(super) fn is_worth_relisting(&self, page: &ResolvedPage, expired: &InvalidEntries) -> bool {
         let is_revalidated = |(index, file): &(usize, &Arc<CachedFile>)| {
             expired.indices.binary_search(index).is_ok() && self.is_revalidated_by_listing(file, &file.state())
         };
-        page.files().filter(is_revalidated).count() >= relisting_cost(page.page.len()).max(nodes)
+        page.files().filter(is_revalidated).count() >= relisting_cost(page.len()).max(self.context.ownership.owners())
     }
 
     /// The first page of the directory's cached version, without validation.
@@ -100,15 +99,18 @@ impl DirectoryCache {
                 (invalid_entries(&page), page)
             }
         };
-        self.fetch_attributes(ctx, &invalid.targets).await;
+        // A vanished entry makes the client's listing go to the source.
+        let _ = self.fetch_attributes(ctx, &invalid.targets).await;
         dir.marks.reset();
         Ok(next(&page.page))
     }
 
-    /// As [`DirectoryCache::cached_name`], where the user's complete listing also shows that a name is missing.
+    /// As [`DirectoryCache::cached_name`], without dentries that are too old. The user's complete listing also shows
+    /// that a name is missing.
     pub(crate) fn resolve_name(&self, user: &Credentials, dir: &CachedFile, name: &[u8]) -> CachedName {
         match self.cached_name(dir, name) {
             CachedName::Uncached if self.is_unlisted(user, dir, name) => CachedName::Negative,
+            CachedName::Positive(file) if !self.is_name_current(&file) => CachedName::Uncached,
             cached => cached,
         }
     }

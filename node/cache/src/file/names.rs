@@ -1,9 +1,20 @@
 //! The names in a directory's cache entry.
 
+use std::time::Instant;
+
+use bytes::Bytes;
 use forebay_vfs::remote::Page;
 
 use super::FileState;
 use crate::{dentries::DentryCache, listed_names::ListedNames};
+
+/// Where a directory was found.
+#[derive(Clone, Debug)]
+pub(crate) struct Found {
+    pub(crate) parent: u128,
+    pub(crate) name: Bytes,
+    pub(crate) requested_at: Instant,
+}
 
 impl FileState {
     /// The key that a name in this directory resolves to: `None` if it is not cached, `Some(None)` for a negative
@@ -15,6 +26,13 @@ impl FileState {
     pub fn set_name(&mut self, name: &[u8], target: Option<u128>) {
         if let Some(dentries) = self.dentries() {
             dentries.set(name, target);
+        }
+    }
+
+    /// Drops the dentries that a mutation of `name` may have changed, if the source ignores case or normalises Unicode.
+    pub(crate) fn remove_spellings(&mut self, name: &[u8]) {
+        if let Some(dentries) = self.dentries() {
+            dentries.remove_spellings(name);
         }
     }
 

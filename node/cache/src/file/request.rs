@@ -78,3 +78,24 @@ impl RequestStamp {
         self.origin != ReplyOrigin::Tentative && is_stable(attributes, self.wall)
     }
 }
+
+/// A duration in two bytes, rounded down: to milliseconds, or above half a minute to multiples of 250 ms.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ShortAge(u16);
+
+impl ShortAge {
+    pub(super) const ZERO: Self = Self(0);
+    const COARSE: u16 = 1 << 15;
+    const STEP_MS: u32 = 250;
+
+    pub(super) fn of(age: Duration) -> Self {
+        let ms = age.as_millis();
+        let steps = ms.saturating_sub(Self::COARSE.into()) / u128::from(Self::STEP_MS);
+        Self(u16::try_from(ms.min(Self::COARSE.into()) + steps).unwrap_or(u16::MAX))
+    }
+
+    pub(super) fn get(self) -> Duration {
+        let steps = u32::from(self.0.saturating_sub(Self::COARSE));
+        Duration::from_millis((u32::from(self.0.min(Self::COARSE)) + steps * Self::STEP_MS).into())
+    }
+}

@@ -261,7 +261,7 @@ impl Warmer<'_> {
         let targets: Vec<LookupTarget> = files.iter().map(|entry| LookupTarget::Object(entry.id)).collect();
         let largest = files.iter().map(|entry| entry.attributes.size).max().unwrap_or(0);
         // A file owner would take a batch with ACCESS for a prefetch, and drop it under load.
-        let access = source.context.cluster.is_none();
+        let access = source.context.ownership.owners() == 1;
         let options = LookupOptions { access, read: u32::try_from(largest).unwrap_or(u32::MAX), open: false };
         for entry in &files {
             self.pin(entry).await;

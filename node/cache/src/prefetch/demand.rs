@@ -102,6 +102,11 @@ impl Prefetcher {
         if !dir_missing.is_empty() {
             self.join(self.fetching.get(&dir.key())).await;
         }
+        if let CachedName::Positive(child) = self.directories.cached_name(dir, name)
+            && !self.directories.is_name_current(&child)
+        {
+            self.join(self.fetching.get(&child.key())).await;
+        }
         let mut cached = self.directories.resolve_name(user, dir, name);
         if let (CachedName::Uncached, Some(listing)) = (&cached, self.directories.listing_in_flight(dir)) {
             cause = Some(WaitCause::Metadata);

@@ -15,6 +15,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::Prefetcher;
 use crate::{
+    data::Opening,
     directory::relisting_cost,
     file::{CachedFile, Freshness, Needs, digest},
     key::Key,
@@ -84,7 +85,9 @@ impl Prefetcher {
             return Needs::NONE;
         }
         check(Needs::ATTRIBUTES, &|| self.attributes.is_valid(file, &state, Freshness::Timeout, at));
-        check(Needs::FRESH, &|| self.attributes.is_valid(file, &state, Freshness::Open, at));
+        check(Needs::FRESH, &|| {
+            self.attributes.is_valid(file, &state, self.data.freshness_to_open(file, &state, Opening::Possible, at), at)
+        });
         check(Needs::ACCESS, &|| state.access(user, self.attributes.access_cutoff(file, at)).is_some());
         if file.kind() == FileKind::Regular && state.attributes.size > 0 {
             check(Needs::DATA, &|| self.data.has_chunk(file, state.version_id(), 0));
@@ -258,11 +261,20 @@ impl Prefetcher {
         }
         let (this, ctx) = (self.clone(), speculative(user));
         tokio::spawn(async move {
-            let targets: Vec<_> = claims.iter().map(|claim| LookupTarget::Object(claim.file.id())).collect();
+            // The dentries of directories expire too, and are renewed in the same request.
+            let names: Vec<_> = claims.iter().filter_map(|claim| this.directories.ageing_name(&claim.file)).collect();
+            let by_name = names.iter().map(|(dir, name)| LookupTarget::Name(dir.id(), name.clone()));
+            let targets: Vec<_> =
+                by_name.chain(claims.iter().map(|claim| LookupTarget::Object(claim.file.id()))).collect();
             let stamp = this.attributes.stamp_request();
             let replies = this.context.remote.lookup_attributes_many(&ctx, &targets, options).await;
             drop(permit);
             let mut replies = replies.unwrap_or_default().into_iter();
+            for ((dir, name), reply) in names.iter().zip(&mut replies) {
+                if let Ok(reply) = reply {
+                    let _ = this.directories.cache_lookup(&ctx.user, dir, name, &reply, stamp).await;
+                }
+            }
             for claim in claims {
                 match replies.next().map(|reply| reply.and_then(|reply| reply.object)) {
                     Some(Ok(object)) => {

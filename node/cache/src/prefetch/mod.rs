@@ -150,8 +150,9 @@ impl Prefetcher {
         let policy = self.context.policy();
         match policy.consistency {
             _ if !policy.caches_attributes() => needs & Needs::DATA,
-            Consistency::CloseToOpen => needs,
-            _ => needs - Needs::FRESH,
+            // Under `read-mostly` an OPEN needs fresh attributes only while the data is missing.
+            Consistency::Scratch if needs.has(Needs::DATA) => needs - Needs::FRESH,
+            _ => needs,
         }
     }
 
@@ -332,8 +333,10 @@ impl Prefetcher {
     /// Revalidates an object in steady use before it expires.
     fn refresh_soon(self: &Arc<Self>, user: &Credentials, file: &CachedFile, used: Needs) {
         // Another file owner would return what it has cached, unless the request is for a close-to-open OPEN.
-        let needs = self.satisfiable(used & Needs::ACCESS | Needs::ATTRIBUTES | Needs::FRESH);
-        if !needs.has(Needs::FRESH) && !self.context.is_owner(file.cluster_key()) {
+        let fresh =
+            if self.context.policy().consistency == Consistency::CloseToOpen { Needs::FRESH } else { Needs::NONE };
+        let needs = self.satisfiable(used & Needs::ACCESS | Needs::ATTRIBUTES | fresh);
+        if !needs.has(Needs::FRESH) && !self.context.ownership.is_owner(file.cluster_key()) {
             return;
         }
         let mut state = self.state.lock();

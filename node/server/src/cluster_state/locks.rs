@@ -17,14 +17,14 @@ use forebay_cluster::{
 };
 use forebay_meta::{
     Command, MetadataStore, Reply,
-    state::{self, FileKey, Home, LockRefused, Locking, NodeId, Share, StateOwner},
+    state::{self, Feature, FileKey, Home, LockRefused, Locking, NodeId, Share, StateOwner},
 };
 use forebay_proto::nfs4::{ClientId, Status};
 use serde::{Deserialize, Serialize};
 
 use crate::state::{
     StateKey,
-    files::{ShareBits, ShareMode},
+    files::{Requested, ShareBits, ShareMode},
     locks::{LockConflict, LockOwner, Range},
 };
 
@@ -92,9 +92,12 @@ fn to_conflict(lock: &state::ByteRangeLock) -> LockConflict {
 
 impl SharedLocks {
     async fn propose(&self, locking: Locking) -> Result<Reply, Refusal> {
-        let clientid = locking.clientid();
+        self.propose_for(locking.clientid(), Command::AtHome { home: self.home, locking }).await
+    }
+
+    async fn propose_for(&self, clientid: u64, command: Command) -> Result<Reply, Refusal> {
         // These commands are idempotent, so a retry after DELAY is harmless.
-        let proposed = self.metadata.propose(Command::AtHome { home: self.home, locking }).await;
+        let proposed = self.metadata.propose(command).await;
         let reply = proposed.map_err(|error| {
             tracing::warn!(%error, "metadata store unavailable for lock state; the client will retry");
             Refusal::Status(Status::Delay)
@@ -120,12 +123,45 @@ impl SharedLocks {
         lock_owner: &LockOwner,
         (range, write, waits): (Range, bool, bool),
     ) -> Result<(), Refusal> {
-        match self.propose(Locking::Lock(key(file), lock(lock_owner, range, write), waits)).await? {
-            Reply::Done => Ok(()),
-            Reply::NotGranted(LockRefused::Held(other)) => Err(Refusal::Held(to_conflict(&other))),
-            Reply::NotGranted(LockRefused::Shared(other)) => Err(Refusal::Shared(ClientId(other.owner.clientid))),
-            _ => Err(Refusal::Status(Status::Resource)),
+        lock_outcome(self.propose(Locking::Lock(key(file), lock(lock_owner, range, write), waits)).await?)
+    }
+
+    /// As [`SharedLocks::lock`]. From cluster version 3 on, the lock conflicts under all filehandles of the file.
+    pub(crate) async fn lock_file(&self, requested: Requested<'_>, waits: bool) -> Result<(), Refusal> {
+        let Requested { key: file, identity, owner, range, write } = requested;
+        if !self.has_identities() {
+            return self.lock(file, owner, (range, write, waits)).await;
         }
+        let command =
+            Command::LockFile { home: self.home, file: key(file), identity, lock: lock(owner, range, write), waits };
+        lock_outcome(self.propose_for(owner.client.0, command).await?)
+    }
+
+    pub(crate) fn has_identities(&self) -> bool {
+        self.metadata.read(|state| state.supports(Feature::FileIdentities))
+    }
+
+    /// Gives these keys their identities, as far as they have locks under none or another.
+    pub(crate) async fn identify(&self, keys: impl IntoIterator<Item = (StateKey, FileKey)>) -> Result<(), Status> {
+        /// Keeps other commands from waiting long.
+        const BATCH: usize = 1_024;
+        let due: Vec<_> = self.metadata.read(|state| {
+            let is_due = |(file, identity): &(FileKey, FileKey)| {
+                state.locks.file(*file).is_some() && state.locks.identity(*file) != Some(*identity)
+            };
+            keys.into_iter().map(|(file, identity)| (key(file), identity)).filter(is_due).collect()
+        });
+        for batch in due.chunks(BATCH).filter(|_| self.has_identities()) {
+            self.metadata.propose(Command::IdentifyLocks(batch.to_vec())).await.map_err(|_| Status::Delay)?;
+        }
+        Ok(())
+    }
+
+    /// As [`SharedLocks::test`], under all filehandles of the file.
+    pub(crate) async fn test_file(&self, requested: Requested<'_>) -> Result<Option<LockConflict>, Status> {
+        let (file, wanted) = (key(requested.key), lock(requested.owner, requested.range, requested.write));
+        let find = |state: &forebay_meta::State| state.locks.conflict_in_file(file, Some(requested.identity), &wanted);
+        Ok(self.metadata.read_linearizable(find).await.map_err(|_| Status::Delay)?.as_ref().map(to_conflict))
     }
 
     /// Unlocks a range.
@@ -305,4 +341,13 @@ fn share(client: ClientId, name: &[u8], mode: ShareMode) -> Share {
     let bits = |bits: ShareBits| u8::try_from(bits & 3).expect("two bits");
     let owner = StateOwner { clientid: client.0, name: state::Bytes(name.to_vec()) };
     Share { owner, access: bits(mode.access), deny: bits(mode.deny) }
+}
+
+fn lock_outcome(reply: Reply) -> Result<(), Refusal> {
+    match reply {
+        Reply::Done => Ok(()),
+        Reply::NotGranted(LockRefused::Held(other)) => Err(Refusal::Held(to_conflict(&other))),
+        Reply::NotGranted(LockRefused::Shared(other)) => Err(Refusal::Shared(ClientId(other.owner.clientid))),
+        _ => Err(Refusal::Status(Status::Resource)),
+    }
 }

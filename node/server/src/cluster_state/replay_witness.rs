@@ -2,7 +2,7 @@
 //!
 //! While a client's home node lives, sessions give exactly-once semantics (RFC 8881 §2.10.6). After a failover the
 //! client resends its unanswered calls, and a REMOVE that was executed would fail with NOENT. The home node therefore
-//! records each non-idempotent call at one other node, the witness, without delaying the call. The adopting node looks
+//! records each non-idempotent call at one other node, the witness, before it sends the call. The adopting node looks
 //! for that record before it reports a failure. Replies are not stored.
 //!
 //! The record is removed once the client must have received its reply, since a later identical call is a new one, as
@@ -26,6 +26,10 @@ use forebay_meta::{
     state::{NodeId, NodeState},
 };
 use forebay_proto::nfs4::ClientId;
+use futures_util::{
+    FutureExt as _,
+    future::{BoxFuture, Shared},
+};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -51,7 +55,15 @@ const NO_EPOCH: u32 = 0;
 pub(crate) struct Record {
     witness: NodeId,
     call: Call,
-    sent: tokio::task::JoinHandle<()>,
+    sent: Shared<BoxFuture<'static, ()>>,
+}
+
+impl Record {
+    /// Waits until the witness has the record. A slow witness delays a call only briefly.
+    pub(crate) async fn delivered(&self) {
+        const WAIT: Duration = Duration::from_millis(20);
+        let _ = tokio::time::timeout(WAIT, self.sent.clone()).await;
+    }
 }
 
 /// A client ID and the digest of a call.
@@ -179,12 +191,12 @@ impl ReplayWitness {
             let _ = rpc::deliver(&*control, witness, &message).await;
             drop(permit);
         });
-        Some(Record { witness, call, sent })
+        Some(Record { witness, call, sent: sent.map(drop).boxed().shared() })
     }
 
     /// Removes the record of a call that the source has refused. `false`: the witness did not confirm it.
     pub(crate) async fn withdraw(&self, Record { witness, call, sent }: Record) -> bool {
-        let _ = sent.await;
+        sent.await;
         let message = Message::Remove { calls: vec![call], epoch: self.epoch };
         rpc::deliver(&*self.control, witness, &message).await.is_ok()
     }

@@ -190,6 +190,10 @@ pub struct Export {
     pub options: ExportOptions,
     /// Where the files are.
     pub volume: Arc<dyn Volume>,
+    /// A digest of the source's host and port.
+    pub(crate) server: u64,
+    /// The export as each client network sees it, if they differ. The first that admits a client applies.
+    variants: Vec<Arc<Export>>,
     pub(crate) metrics: Arc<super::export_metrics::ExportMetrics>,
     /// The table of the namespace that serves the export.
     pub(crate) names: std::sync::OnceLock<Arc<super::name_table::NameTable>>,
@@ -208,6 +212,8 @@ impl Export {
         static NEXT: AtomicU64 = AtomicU64::new(1);
         Self {
             id: ExportId(NEXT.fetch_add(1, Ordering::Relaxed)),
+            server: server_digest(&url),
+            variants: Vec::new(),
             name,
             url,
             options,
@@ -223,6 +229,8 @@ impl Export {
         let (name, url, volume) = (self.name.clone(), self.url.clone(), self.volume.clone());
         Self {
             id: self.id,
+            server: self.server,
+            variants: Vec::new(),
             name,
             url,
             options,
@@ -231,6 +239,27 @@ impl Export {
             names: self.names.clone(),
             refusal_logged: Arc::default(),
         }
+    }
+
+    /// Gives client networks options of their own. The first of `rules` whose networks include a client applies.
+    #[must_use]
+    pub fn with_client_rules(self, rules: Vec<ExportOptions>) -> Self {
+        Self { variants: rules.into_iter().map(|rule| Arc::new(self.with_options(rule))).collect(), ..self }
+    }
+
+    /// The export with the options that apply to a client.
+    pub(crate) fn for_client(self: &Arc<Self>, address: IpAddr) -> &Arc<Self> {
+        self.variants.iter().find(|variant| variant.admits(address)).unwrap_or(self)
+    }
+
+    /// As [`Export::for_client`], without a change of the reference count if all clients have the same options.
+    pub(crate) fn into_client(self: Arc<Self>, address: IpAddr) -> Arc<Self> {
+        if self.variants.is_empty() { self } else { self.for_client(address).clone() }
+    }
+
+    pub(crate) fn set_names(&self, names: &Arc<super::name_table::NameTable>) {
+        self.names.get_or_init(|| names.clone());
+        self.variants.iter().for_each(|variant| variant.set_names(names));
     }
 
     /// Logs at most one refusal a second.
@@ -288,4 +317,9 @@ impl Export {
     pub fn writable(&self) -> Result<(), Status> {
         if self.options.read_only { Err(Status::Rofs) } else { Ok(()) }
     }
+}
+
+fn server_digest(url: &str) -> u64 {
+    let authority = url.split('/').nth(2).unwrap_or_default().to_ascii_lowercase();
+    xxhash_rust::xxh3::xxh3_64(authority.strip_suffix(":2049").unwrap_or(&authority).as_bytes())
 }

@@ -46,12 +46,15 @@ pub enum Node {
 struct FsidIndex {
     by_source: HashMap<(ExportId, SourceFsid), u32>,
     by_index: HashMap<u32, (ExportId, SourceFsid)>,
+    by_fsid: HashMap<SourceFsid, Vec<(u32, ExportId)>>,
 }
 
 impl FsidIndex {
     fn insert(&mut self, index: u32, key: (ExportId, SourceFsid)) {
         self.by_source.insert(key, index);
-        self.by_index.insert(index, key);
+        if self.by_index.insert(index, key) != Some(key) {
+            self.by_fsid.entry(key.1).or_default().push((index, key.0));
+        }
     }
 }
 
@@ -133,6 +136,7 @@ impl Namespace {
         let removed = fsids.by_source.iter().filter(|(key, _)| !is_served(key)).map(|(_, index)| *index).collect();
         fsids.by_source.retain(|key, _| is_served(key));
         fsids.by_index.retain(|_, key| is_served(key));
+        fsids.by_fsid.values_mut().for_each(|all| all.retain(|(_, id)| tree.export(*id).is_some()));
         Ok(removed)
     }
 
@@ -170,7 +174,7 @@ impl Namespace {
     }
 
     fn share_names(&self, tree: &Tree) {
-        tree.exports().iter().for_each(|export| drop(export.names.set(self.names.clone())));
+        tree.exports().iter().for_each(|export| export.set_names(&self.names));
     }
 
     /// The metrics of all exports, in Prometheus' text format.
@@ -190,11 +194,28 @@ impl Namespace {
 
     /// The root of an export; DELAY while its source has never been reached.
     pub async fn export_root(&self, export: &Arc<Export>, caller: &Caller) -> Result<Node, Status> {
+        let export = export.for_client(caller.address);
         let root = match export.volume.root_now() {
             Some(root) => root,
             None => export.volume.root(&export.credentials(caller)).await?,
         };
         self.node(export, root).await.map(Node::File)
+    }
+
+    /// As [`Namespace::export_root`], for a client that may be mounting the export.
+    async fn root_to_mount(&self, export: &Arc<Export>, caller: &Caller) -> Result<Node, Status> {
+        let export = export.for_client(caller.address);
+        let root = export.volume.root(&export.credentials(caller)).await?;
+        self.node(export, root).await.map(Node::File)
+    }
+
+    /// The keys that an object's filehandle has in the other exports of its file system.
+    pub(crate) fn keys_in_other_exports(&self, node: &ExportObject) -> Vec<super::key::StateKey> {
+        let (tree, fsids) = (self.tree(), self.fsids.read());
+        let others = fsids.by_fsid.get(&node.file.fsid()).into_iter().flatten().filter(|(index, id)| {
+            *index != node.fsid && tree.export(*id).is_some_and(|export| export.server == node.export.server)
+        });
+        others.map(|(index, _)| super::key::StateKey::of(*index, node.file.handle_bytes())).collect()
     }
 
     /// Wraps an object as a node, if its file system already has an index.
@@ -369,6 +390,7 @@ impl Namespace {
             return Some(Err(Status::Access));
         }
         let file = export.volume.resolve_now(fsid, &handle)?;
+        let export = export.into_client(caller.address);
         Some(file.map(|file| Node::File(ExportObject { export, fsid: index, file })).map_err(Status::from))
     }
 
@@ -449,6 +471,7 @@ impl Namespace {
         if !export.allows(caller) {
             return Err(Status::Access);
         }
+        let export = export.into_client(caller.address);
         let user = export.credentials(caller);
         find_file(export, (index, fsid), &handle, &user).await.map(Node::File)
     }

@@ -7,13 +7,18 @@
 use std::{ops::ControlFlow, sync::Arc, time::Instant};
 
 use bytes::Bytes;
-use forebay_proto::nfs4::{ChangeInfo, Status};
+use forebay_proto::{
+    cluster::FileKey,
+    nfs4::{ChangeInfo, Status},
+};
 use forebay_vfs::{
     AccessMask, Advice, Credentials, DirectoryEntry, EntryObject, FileAttributes, FileKind, NewObject, SeekWhat,
     SetAttributes, SourceError, SpaceAttributes, UNKNOWN_ID, XattrSet,
     remote::{DirectoryChange, OpenPin},
     volume::{EntrySink, FileAt, ListLimits, MaxAge, NameIn, Object, PinnedFile, Volume, WriteDone},
 };
+
+use xxhash_rust::xxh3::xxh3_128;
 
 use super::{Caller, Export, HIDDEN_DIRECTORY, key::StateKey, name_table::Parent};
 
@@ -38,9 +43,17 @@ impl ExportObject {
         self.key_of(&*self.file)
     }
 
+    /// What all filehandles of the object have in common, in whichever export of its server.
+    pub(crate) fn identity(&self) -> FileKey {
+        let prefix = [self.export.server.to_be_bytes(), self.file.fsid().0.to_be_bytes()];
+        let digest = xxh3_128(&[prefix.as_flattened(), &self.volume().identity(&*self.file)].concat());
+        forebay_meta::state::file_identity(digest, self.volume().is_identity_certain(&*self.file))
+    }
+
     /// The inode number, if the attributes are cached.
     pub(crate) fn inode(&self) -> Option<u64> {
-        let cached = self.volume().cached_attributes(&*self.file, forebay_vfs::volume::MaxAge::AttributeTimeout);
+        let cached =
+            self.volume().cached_attributes(&*self.file, MaxAge::AttributeTimeout).or_else(|| self.attributes_now());
         Some(cached?.ok()?.fileid)
     }
 
@@ -124,6 +137,14 @@ impl ExportObject {
         match self.volume().access_now(&user, &*self.file) {
             Some(mask) => Ok(mask?),
             None => Ok(self.volume().access(&user, &self.file).await?),
+        }
+    }
+
+    /// Like [`ExportObject::access`], but a refusal of write access never comes from a cache.
+    pub(crate) async fn access_to_write(&self, caller: &Caller) -> Result<AccessMask, Status> {
+        match self.access_now(caller) {
+            Some(Ok(mask)) if mask.write => Ok(mask),
+            _ => Ok(self.volume().access_to_write(&self.credentials(caller), &self.file).await?),
         }
     }
 

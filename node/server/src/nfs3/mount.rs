@@ -143,7 +143,10 @@ fn push_components(remaining: &mut Vec<Vec<u8>>, path: &[u8]) {
 /// Lists the exports that this client may mount, each with its allowed networks.
 fn exports(cx: &Context<'_>) -> Vec<ExportNode> {
     let tree = cx.server.namespace.tree();
-    let allowed = tree.exports().iter().filter(|export| export.options.serves_nfs3() && export.allows(cx.caller));
+    let allowed = tree
+        .exports()
+        .iter()
+        .filter(|export| export.for_client(cx.caller.address).options.serves_nfs3() && export.allows(cx.caller));
     let node = |name: &String, groups: Vec<String>| {
         let groups = groups.into_iter().filter_map(Opaque::new).collect();
         Some(ExportNode { path: Opaque::new(name.clone())?, groups: Chain(groups) })

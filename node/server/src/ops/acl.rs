@@ -23,6 +23,13 @@ async fn store(cx: &Context<'_>, node: &ExportObject, acl: &Acl) -> Result<(), S
     sync_mutated(cx, [node]).await
 }
 
+/// Whether the caller is certain to be allowed to set the ACL. For anyone else the source decides.
+async fn may_set(cx: &Context<'_>, node: &ExportObject) -> Result<bool, Status> {
+    let (uid, owner) = (cx.uid(node), node.attributes(cx.caller).await?.uid);
+    // A source that squashes root gives its new files to another owner.
+    Ok(uid == owner || uid == 0 || owner == forebay_vfs::UNKNOWN_ID)
+}
+
 fn is_directory(node: &ExportObject) -> bool {
     node.kind() == FileKind::Directory
 }
@@ -88,7 +95,13 @@ pub(crate) async fn update_posix(
     let acl = match node.volume().acl_at_source(&cx.credentials(node), &node.file).await? {
         Acl::Posix(current) => Acl::Posix(checked(current)?),
         Acl::Nfs4(current) => {
-            let acls = checked(translate::to_displayed_posix(&current, is_directory(node)))?;
+            let displayed = translate::to_displayed_posix(&current, is_directory(node));
+            let acls = checked(displayed.clone())?;
+            // Linux sends each new file the ACL that it has inherited. Storing that would fold the mask into the entries,
+            // where the source keeps them apart so that a later chmod can raise it.
+            if translate::have_same_effect(&acls, &displayed, is_directory(node)) && may_set(cx, node).await? {
+                return node.export.writable();
+            }
             Acl::Nfs4(translate::to_stored_nfs4(&acls, &current, is_directory(node)).ok_or(Status::Perm)?)
         }
         _ => return Err(Status::NotSupp),

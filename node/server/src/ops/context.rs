@@ -75,6 +75,8 @@ pub struct Context<'a> {
     pub(crate) out_of_line: Option<OutOfLine>,
     /// The current object's rights and attributes, reused while only ACCESS, GETATTR and GETFH follow.
     pub(crate) cached_access: Option<Box<AccessAndAttributes>>,
+    /// The file whose delegation this COMPOUND has returned, and the change attribute of the grant.
+    pub(crate) returned_delegation: std::sync::OnceLock<(crate::state::StateKey, u64)>,
     /// The term of the node's lease in which the call arrived.
     pub(crate) term: u64,
     /// `None` for a call that did not come from a connection.
@@ -105,6 +107,7 @@ impl<'a> Context<'a> {
             may_pipe: false,
             out_of_line: None,
             cached_access: None,
+            returned_delegation: std::sync::OnceLock::new(),
             term: server.mutations.lease.term(),
             admission: None,
             mutation: None,

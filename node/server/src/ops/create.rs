@@ -23,7 +23,7 @@ pub async fn run(cx: &mut Context<'_>, args: &CreateArgs) -> Result<CreateOk, St
     let mut call = NonIdempotentCall::new(cx, OpNumber::Create, &[(&directory, name)]);
     let _guard = break_delegation::begin(cx, &directory).await?;
     if set.accessed.is_none() {
-        set.accessed = call.begin_creation().map(SetTime::To);
+        set.accessed = call.begin_creation().await.map(SetTime::To);
     }
     let created = match directory.make(cx.caller, name, &object, &set).await {
         Err(Status::Exist) if call.has_created(cx, &directory, name).await => {

@@ -11,7 +11,7 @@ pub async fn run(cx: &Context<'_>, name: &[u8], how: &CreateHow) -> Result<Expor
     let directory = cx.directory_to_change()?;
     let mut call = NonIdempotentCall::new(cx, OpNumber::Open, &[(directory, name)]);
     // An exclusive creation is recognised by its verifier, and an unchecked one is idempotent.
-    let mark = matches!(how, CreateHow::Guarded(_)).then(|| call.begin_creation()).flatten();
+    let mark = if matches!(how, CreateHow::Guarded(_)) { call.begin_creation().await } else { None };
     let found = match open::create(cx, name, how, mark).await {
         Err(Status::Exist) if mark.is_some() && call.has_created(cx, directory, name).await => {
             open::by_name(cx, name, open::Access::Write).await

@@ -12,7 +12,7 @@ use forebay_proto::nfs4::{
         open::{NoDelegation, OpenArgs, OpenClaim, OpenDelegation, ReadDelegation, SpaceLimit, WriteDelegation},
     },
 };
-use forebay_vfs::Credentials;
+use forebay_vfs::{Credentials, FileAttributes};
 
 use super::{Context, recalls};
 #[doc(hidden)]
@@ -82,6 +82,16 @@ impl Server {
 
 /// Returns the kind of delegation to try for an OPEN, or the reply that refuses one.
 fn choose_kind(cx: &Context<'_>, args: &OpenArgs, node: &ExportObject) -> Result<DelegationKind, OpenDelegation> {
+    let kind = wanted_kind(cx, args, node)?;
+    let is_reclaimed = matches!(args.claim, OpenClaim::Previous(_));
+    if is_reclaimed || node.volume().allows_delegation(&*node.file, kind == DelegationKind::Write) {
+        Ok(kind)
+    } else {
+        Err(refuse(args, NoDelegation::Resource(false)))
+    }
+}
+
+fn wanted_kind(cx: &Context<'_>, args: &OpenArgs, node: &ExportObject) -> Result<DelegationKind, OpenDelegation> {
     let refused = |reason| Err(OpenDelegation::NoneExtended(reason));
     let mode = cx.server.delegation_mode(&node.export);
     let may_write = mode == Delegations::On
@@ -280,7 +290,7 @@ pub async fn get_dir_delegation(cx: &mut Context<'_>) -> Result<GetDirDelegation
         return Err(Status::NotSupp);
     }
     let change = node.attributes(cx.caller).await?.change;
-    let granted = match cx.server.in_grace() {
+    let granted = match cx.server.in_grace() || !node.volume().allows_delegation(&*node.file, false) {
         true => Err(NoDelegation::Resource(false)),
         false => grant(cx, node, &cx.credentials(node), Terms::READ, change),
     };
@@ -356,10 +366,31 @@ pub fn check_claim(cx: &Context<'_>, stateid: &Stateid) -> Result<(), Status> {
     cx.server.files.of_stateid(stateid)?.test(cx.client()?.id, stateid)
 }
 
+/// Adjusts attributes for a caller that has a delegation of the object, or has returned one in this COMPOUND. See
+/// `FileTable::change_for_holder`.
+#[inline]
+pub(super) fn change_for_holder(
+    cx: &Context<'_>,
+    key: impl FnOnce() -> StateKey,
+    attributes: &FileAttributes,
+) -> Option<u64> {
+    let returned = cx.returned_delegation.get();
+    if returned.is_none() && !cx.server.files.has_delegations() {
+        return None;
+    }
+    let key = key();
+    match returned {
+        Some((file, change)) if *file == key => Some(*change),
+        _ => cx.server.files.of(key).change_for_holder(key, cx.client().ok()?.id, attributes),
+    }
+}
+
 pub fn deleg_return(cx: &Context<'_>, args: &DelegReturnArgs) -> Result<(), Status> {
     let stateid = cx.real_stateid(&args.stateid)?;
     let client = cx.client()?.id;
     let info = cx.server.files.of_stateid(&stateid)?.return_delegation(client, &stateid, cx.server.now())?;
+    // A value that the file no longer has makes the client drop its pages later, which is always safe.
+    let _ = cx.returned_delegation.set((info.node.key(), info.change));
     cx.server.files.returned.notify_waiters();
     delegations::report_return(cx.server.delegation_registry(), &info, false);
     cx.server.metrics.delegations.returned.increment(1);

@@ -58,18 +58,21 @@ impl NonIdempotentCall {
     }
 
     /// Records an attempt to create an object, and returns the atime to create it with.
-    pub fn begin_creation(&mut self) -> Option<Time> {
+    pub async fn begin_creation(&mut self) -> Option<Time> {
         self.witness.as_ref()?;
         let mark = creation_mark(SystemTime::now(), uuid::Uuid::new_v4().as_u64_pair().1);
-        self.begin(Evidence::Mark(mark));
+        self.begin(Evidence::Mark(mark)).await;
         Some(mark)
     }
 
     /// Records an attempt.
-    pub fn begin(&mut self, evidence: Evidence) {
+    pub async fn begin(&mut self, evidence: Evidence) {
         let Some(witness) = &self.witness else { return };
         let digest = self.digest_with(evidence);
         (self.digest, self.record) = (Some(digest), witness.record(self.client, digest));
+        if let Some(record) = &self.record {
+            record.delivered().await;
+        }
     }
 
     /// The object that a name resolves to, if evidence is collected at all.

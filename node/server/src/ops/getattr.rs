@@ -6,8 +6,10 @@ use forebay_proto::nfs4::{
     ops::getattr::GetAttrArgs,
 };
 
-use super::{Context, FastResult, acl, write_delegation};
-use crate::files::{Node, attributes, fast_attributes};
+use forebay_vfs::FileAttributes;
+
+use super::{Context, FastResult, acl, delegations, write_delegation};
+use crate::files::{ExportObject, Node, attributes, fast_attributes};
 
 /// Rejects write-only attributes, and masks out unsupported ones.
 fn validate(cx: &Context<'_>, args: &GetAttrArgs) -> Result<Bitmap, Status> {
@@ -58,15 +60,19 @@ fn encode_now(cx: &Context<'_>, mask: &Bitmap) -> FastResult<Fattr> {
     if !fast_attributes::supports(mask) {
         return None;
     }
-    if let Some(attrs) = cx.cached_access.as_ref().and_then(|cached| cached.attributes.as_ref()) {
-        return Some(fast_attributes::of_file(&cx.server.namespace, file, attrs, mask));
-    }
-    let attrs = write_delegation::attributes_cached(cx, file)?;
-    Some(
-        attrs
-            .map_err(Status::from)
-            .and_then(|attrs| fast_attributes::of_file(&cx.server.namespace, file, &attrs, mask)),
-    )
+    let attrs = match cx.cached_access.as_ref().and_then(|cached| cached.attributes.clone()) {
+        Some(attrs) => attrs,
+        None => match write_delegation::attributes_cached(cx, file)? {
+            Ok(attrs) => attrs,
+            Err(error) => return Some(Err(error.into())),
+        },
+    };
+    Some(fast_attributes::of_file(&cx.server.namespace, file, &for_caller(cx, file, attrs), mask))
+}
+
+fn for_caller(cx: &Context<'_>, file: &ExportObject, mut attrs: FileAttributes) -> FileAttributes {
+    attrs.change = delegations::change_for_holder(cx, || file.key(), &attrs).unwrap_or(attrs.change);
+    attrs
 }
 
 /// The attributes of the current filehandle that `mask` asks for.
@@ -75,7 +81,7 @@ pub(super) async fn encode(cx: &Context<'_>, mask: &Bitmap) -> Result<Fattr, Sta
     let mut attrs = match cx.current()? {
         Node::Pseudo(directory) => attributes::of_pseudo(namespace, directory, mask, lease)?,
         Node::File(file) => {
-            let attrs = write_delegation::attributes(cx, file).await?;
+            let attrs = for_caller(cx, file, write_delegation::attributes(cx, file).await?);
             if fast_attributes::supports(mask) {
                 return fast_attributes::of_file(namespace, file, &attrs, mask);
             }

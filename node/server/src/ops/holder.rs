@@ -6,7 +6,7 @@ use forebay_vfs::volume::MaxAge;
 
 use super::{
     Context,
-    recalls::{caller, is_unchanged, recall_changed},
+    recalls::{caller, is_unchanged, recall_changed, recall_outdated},
 };
 use crate::{files::ExportObject, server::Server, state::files::DelegationInfo};
 
@@ -64,7 +64,7 @@ impl Drop for HolderMutation<'_> {
         }
         let pause = current_pause(server, info);
         if volume.take_out_of_band_change(&**file) {
-            recall_changed(server, key);
+            recall_outdated(server, info);
         } else if let Some(Ok(after)) = volume.cached_attributes(&**file, MaxAge::Unlimited) {
             is_unchanged(server, info, pause, &after);
         } else {

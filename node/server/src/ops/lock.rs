@@ -1,6 +1,6 @@
 //! LOCK (RFC 8881 §18.10).
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use forebay_proto::nfs4::{
     LimitedOpaque, LockType, StateOwner, Stateid, Status,
@@ -10,9 +10,11 @@ use forebay_proto::nfs4::{
 use super::{Context, EXPIRY_TRIES, break_delegation, lock_notify, regular};
 use crate::{
     cluster_state::locks::{Refusal, SharedLocks},
+    files::ExportObject,
+    server::Server,
     state::{
         StateKey,
-        files::{Conflict, Denied},
+        files::{Conflict, Denied, Requested},
         locks::{LockConflict, LockOwner, Range},
         recovery,
         waiting::Waiter,
@@ -130,8 +132,9 @@ async fn lock_in_cluster(
     if write && !break_delegation::recall_all(cx, cx.file()?).await {
         return Err(Status::Delay.into());
     }
+    let identity = identify(cx, &shared, cx.file()?).await?;
     for _ in 0..EXPIRY_TRIES {
-        match shared.lock(key, &owner, (range, write, args.kind.waits())).await {
+        match shared.lock_file(Requested { key, identity, owner: &owner, range, write }, args.kind.waits()).await {
             Ok(()) => return Ok(Some((shared, owner))),
             Err(Refusal::Status(status)) => {
                 if status == Status::Delay {
@@ -170,24 +173,29 @@ async fn lock_locally(
     granted_to: Option<&LockOwner>,
 ) -> Result<Stateid, Refused> {
     let (client, write) = (cx.client()?.clone(), args.kind.is_write());
+    let (stateid, owner) = match &args.locker {
+        Locker::New(new) => {
+            let open = cx.real_stateid(&new.open_stateid)?;
+            cx.server.files.of(key).check_lock_open(key, client.id, &open, write)?;
+            (open, Arc::new(LockOwner { client: client.id, owner: new.lock_owner.owner.as_bytes().clone() }))
+        }
+        Locker::Existing(existing) => {
+            let stateid = cx.real_stateid(&existing.lock_stateid)?;
+            (stateid, cx.server.files.of(key).lock_owner(key, client.id, &stateid, Some(write))?)
+        }
+    };
+    let requested = Requested { key, identity: cx.file()?.identity(), owner: &owner, range, write };
     for _ in 0..EXPIRY_TRIES {
-        let result = {
-            let mut files = cx.server.files.of(key);
+        let result = cx.server.files.lock_unless_aliased(requested, granted_to.is_some(), |files| {
             if let Some(owner) = granted_to {
                 files.drop_conflicting(key, owner, range, write);
             }
             match &args.locker {
-                Locker::New(new) => {
-                    let open = cx.real_stateid(&new.open_stateid)?;
-                    let owner = LockOwner { client: client.id, owner: new.lock_owner.owner.as_bytes().clone() };
-                    files.lock_new(key, &open, owner, range, write)
-                }
-                Locker::Existing(existing) => {
-                    let stateid = cx.real_stateid(&existing.lock_stateid)?;
-                    files.lock_more(key, client.id, &stateid, range, write)
-                }
+                Locker::New(_) => files.lock_new(key, &stateid, (*owner).clone(), range, write),
+                Locker::Existing(_) => files.lock_more(key, client.id, &stateid, range, write),
             }
-        };
+        });
+        let result = result.unwrap_or_else(|held| Err(Conflict::Held(held.owner.client, Denied::Lock(held))));
         match result {
             Ok(stateid) => {
                 cx.server.ensure_client_present(&client).await?;
@@ -203,4 +211,31 @@ async fn lock_locally(
         }
     }
     Err(Status::Delay.into())
+}
+
+/// Returns a file's identity, and gives it to the locks that the same filehandle has in other exports. They may predate
+/// cluster version 3, and their holder's node may never have seen the file, if the client has failed over since.
+pub(super) async fn identify(
+    cx: &Context<'_>,
+    shared: &SharedLocks,
+    node: &ExportObject,
+) -> Result<forebay_proto::cluster::FileKey, Status> {
+    let identity = node.identity();
+    shared.identify(cx.server.namespace.keys_in_other_exports(node).into_iter().map(|key| (key, identity))).await?;
+    Ok(identity)
+}
+
+/// Waits for cluster version 3, and then gives identities to the locks that this node's clients acquired before.
+pub async fn migrate(server: Arc<Server>) {
+    const POLL_INTERVAL: Duration = Duration::from_millis(200);
+    let Some(shared) = server.shared_locks().filter(|shared| !shared.has_identities()) else { return };
+    // The second pass finds the locks that were in flight during the first.
+    for _ in 0..2 {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if shared.has_identities() && shared.identify(server.files.locked_keys()).await.is_ok() {
+                break;
+            }
+        }
+    }
 }

@@ -6,7 +6,10 @@ use forebay_proto::nfs4::{
 };
 
 use super::{Context, EXPIRY_TRIES, regular};
-use crate::state::locks::{LockConflict, LockOwner, Range};
+use crate::state::{
+    files::Requested,
+    locks::{LockConflict, LockOwner, Range},
+};
 
 pub async fn run(cx: &Context<'_>, args: &LockTArgs) -> LockReply<()> {
     match test(cx, args).await {
@@ -18,14 +21,17 @@ pub async fn run(cx: &Context<'_>, args: &LockTArgs) -> LockReply<()> {
 
 async fn test(cx: &Context<'_>, args: &LockTArgs) -> Result<Option<LockConflict>, Status> {
     let range = Range::from_wire(args.offset, args.length)?;
-    let key = regular(cx.file()?)?.key();
+    let node = regular(cx.file()?)?;
     if cx.server.in_grace_for(cx.client()?, false) {
         return Err(Status::Grace);
     }
     let owner = LockOwner { client: cx.client()?.id, owner: args.owner.owner.as_bytes().clone() };
+    let requested =
+        Requested { key: node.key(), identity: node.identity(), owner: &owner, range, write: args.kind.is_write() };
     if let Some(shared) = cx.server.shared_locks() {
+        super::lock::identify(cx, shared, node).await?;
         for _ in 0..EXPIRY_TRIES {
-            let conflict = shared.test(key, &owner, range, args.kind.is_write()).await?;
+            let conflict = shared.test_file(requested).await?;
             match conflict {
                 Some(conflict) if shared.expire(cx.server, conflict.owner.client).await => {}
                 other => return Ok(other),
@@ -34,7 +40,7 @@ async fn test(cx: &Context<'_>, args: &LockTArgs) -> Result<Option<LockConflict>
         return Err(Status::Delay);
     }
     loop {
-        let conflict = cx.server.files.of(key).test_lock(key, &owner, range, args.kind.is_write());
+        let conflict = cx.server.files.conflict_in_file(requested);
         match conflict {
             Some(conflict) if cx.server.expire_if_due(conflict.owner.client).await => {}
             other => return Ok(other),

@@ -186,5 +186,9 @@ pub(crate) async fn authorize_by_permission(cx: &Context<'_>, node: &ExportObjec
         share::ACCESS_READ => node.is_owner(uid, &attributes),
         _ => attributes.uid == uid || (attributes.uid == UNKNOWN_ID && !node.volume().is_local()),
     };
-    if may_be_owner { Ok(()) } else { Err(Status::Access) }
+    if may_be_owner || access != share::ACCESS_READ && node.access_to_write(cx.caller).await?.write {
+        Ok(())
+    } else {
+        Err(Status::Access)
+    }
 }

@@ -47,6 +47,10 @@ pub(crate) fn run_now(cx: &mut Context<'_>, args: &OpenArgs) -> FastResult<OpenO
     let (OpenClaim::Null(name), OpenHow::NoCreate) = (&args.claim, &args.how) else { return None };
     let (access, client) = validate(cx, args).ok()?;
     let Ok(Node::File(directory)) = cx.directory() else { return None };
+    // A writer may need fresher attributes than a reader.
+    if access & open::ACCESS_WRITE != 0 && !directory.volume().is_local() {
+        return None;
+    }
     let user = cx.credentials(directory);
     let (file, change) = directory.lookup_to_open_now(&user, names::validate(name).ok()?)?.ok()?;
     let node = cx.server.namespace.cached_node(&directory.export, file)?;
@@ -274,7 +278,11 @@ fn denied_access(rights: AccessMask, access: ShareBits) -> Option<Access> {
 }
 
 async fn check_access(cx: &Context<'_>, node: &ExportObject, access: ShareBits) -> Result<(), Status> {
-    match denied_access(node.access(cx.caller).await?, access) {
+    let rights = match access & open::ACCESS_WRITE {
+        0 => node.access(cx.caller).await?,
+        _ => node.access_to_write(cx.caller).await?,
+    };
+    match denied_access(rights, access) {
         None => Ok(()),
         Some(Access::Read) => Err(Status::Access),
         Some(Access::Write) => Err(node.write_denied_status(cx.caller).await),

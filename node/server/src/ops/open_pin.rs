@@ -1,6 +1,7 @@
 //! Pins open files, so that they stay usable until the last CLOSE even if they lose their last name.
 //!
-//! A file of a file server is pinned by holding it open at the source, which also covers out-of-band removal.
+//! A file of a file server is pinned by holding it open at the source, which also covers out-of-band removal. The pin
+//! of a large file lasts as long as a delegation, whose holder opens it without a call.
 
 use std::{
     sync::{Arc, Weak},
@@ -73,6 +74,9 @@ async fn pin_small_files(server: Weak<Server>, mut queue: mpsc::Receiver<Opened>
 
 async fn pin_file(server: &Weak<Server>, node: &ExportObject, user: &Credentials) {
     let key = node.key();
+    let needs_pin = |server: &Server, key| {
+        if node.file.is_small() { needs_pin(server, key) } else { server.files.of(key).lacks_pin(key) }
+    };
     if server.upgrade().is_none_or(|server| !needs_pin(&server, key)) {
         return;
     }

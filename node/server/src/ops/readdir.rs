@@ -11,11 +11,11 @@ use forebay_proto::{
     },
 };
 use forebay_vfs::{
-    DirectoryEntry, EntryObject, SourceError, SourceFsid, SourceHandle,
+    DirectoryEntry, EntryObject, FileAttributes, SourceError, SourceFsid, SourceHandle,
     volume::{ListLimits, Object},
 };
 
-use super::{Context, recalls, write_delegation};
+use super::{Context, delegations, recalls, write_delegation};
 use crate::{
     files::{
         Export, ExportObject, Namespace, Node, attributes, fast_attributes,
@@ -173,9 +173,11 @@ impl Listing<'_, '_> {
     /// the mount point, so that the other exports can still be listed.
     async fn export(&mut self, export: &Arc<Export>, directory: &PseudoDirectory) -> Result<Attributes, Status> {
         let (server, caller) = (self.cx.server, self.cx.caller);
-        let attrs = match server.namespace.enter(export, caller, Status::NoEnt).await {
+        let attrs = match server.namespace.enter_listed(export, caller).await {
             // A caller with the wrong flavour sees the entry, and gets WRONGSEC when it tries to enter.
-            _ if !export.options.security.accepts(&caller.credential) => Err(Status::WrongSec),
+            _ if !export.for_client(caller.address).options.security.accepts(&caller.credential) => {
+                Err(Status::WrongSec)
+            }
             Ok(node) => {
                 let root =
                     attributes::of_node(&server.namespace, &node, &self.mask, server.lease_seconds(), caller).await;
@@ -240,7 +242,10 @@ impl Listing<'_, '_> {
                         .inspect(|fsid| note_writer(*fsid, file.handle_bytes()))
                         .map(|fsid| ExportObject { fsid, export: node.export.clone(), file })
                         .and_then(|found| {
-                            let entry = encoder.of_file(&found, &found.attributes_now().ok_or(Status::Delay)??);
+                            let mut attrs = found.attributes_now().ok_or(Status::Delay)??;
+                            attrs.change =
+                                delegations::change_for_holder(cx, || found.key(), &attrs).unwrap_or(attrs.change);
+                            let entry = encoder.of_file(&found, &attrs);
                             self.check_handle(found.fsid, || found.file.handle());
                             entry
                         });
@@ -252,7 +257,14 @@ impl Listing<'_, '_> {
                     }
                     let attrs =
                         index(id.fsid).inspect(|fsid| note_writer(*fsid, id.handle.as_bytes())).and_then(|fsid| {
-                            let entry = encoder.of_entry(fsid, id, attrs);
+                            let entry = match delegations::change_for_holder(
+                                cx,
+                                || StateKey::of(fsid, id.handle.as_bytes()),
+                                attrs,
+                            ) {
+                                Some(change) => encoder.of_entry(fsid, id, &FileAttributes { change, ..attrs.clone() }),
+                                None => encoder.of_entry(fsid, id, attrs),
+                            };
                             self.check_handle(fsid, || id.handle);
                             entry
                         });

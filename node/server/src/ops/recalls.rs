@@ -293,6 +293,15 @@ pub(super) fn recall_changed(server: &Arc<Server>, file: StateKey) {
     recalled.into_iter().flatten().for_each(|holder| spawn_recall(server, holder, RecallReason::Changed));
 }
 
+/// As [`recall_changed`], if the change is not known from attributes that the delegation's watch has compared.
+pub(super) fn recall_outdated(server: &Arc<Server>, info: &DelegationInfo) {
+    let key = info.node.key();
+    if let Some(watch) = server.files.of(key).write_watch(key, &info.stateid) {
+        watch.set_outdated();
+    }
+    recall_changed(server, key);
+}
+
 /// After EDQUOT or ENOSPC, recalls the caller's write delegations that promise space on the current file system.
 pub(crate) fn check_space(cx: &Context<'_>, status: Status) {
     let (Status::Dquot | Status::NoSpc, Ok(node)) = (status, cx.file()) else { return };
@@ -334,13 +343,19 @@ async fn revalidate_delegated(server: &Arc<Server>) {
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     for part in 0.. {
         ticks.tick().await;
-        let checks =
-            server.files.delegated(part, REVALIDATE_PARTS).into_iter().map(|holder| revalidate(server, holder));
-        futures_util::stream::iter(checks)
-            .buffer_unordered(REVALIDATIONS_MAX)
-            .for_each(|()| std::future::ready(()))
-            .await;
+        revalidate_each(server, server.files.delegated(part, REVALIDATE_PARTS)).await;
     }
+}
+
+/// Checks all delegated files now, and recalls the delegations of those whose attributes show a change.
+pub async fn revalidate_all(server: Arc<Server>) {
+    revalidate_each(&server, server.files.delegated(0, 1)).await;
+}
+
+async fn revalidate_each(server: &Arc<Server>, holders: Vec<DelegationInfo>) {
+    futures_util::stream::iter(holders)
+        .for_each_concurrent(REVALIDATIONS_MAX, |holder| revalidate(server, holder))
+        .await;
 }
 
 async fn revalidate(server: &Arc<Server>, holder: DelegationInfo) {
@@ -351,7 +366,7 @@ async fn revalidate(server: &Arc<Server>, holder: DelegationInfo) {
     let pause = server.files.of(key).write_watch(key, stateid).and_then(|watch| watch.pause());
     let timeout = node.volume().attribute_timeout();
     if server.files.of(key).write_watch(key, stateid).is_some_and(|watch| watch.is_overdue(server.now(), timeout)) {
-        return recall_changed(server, key);
+        return recall_outdated(server, &holder);
     }
     if *kind == DelegationKind::Write && pause.is_none() {
         return;
@@ -362,16 +377,25 @@ async fn revalidate(server: &Arc<Server>, holder: DelegationInfo) {
             .cached_attributes(&*node.file, MaxAge::AttributeTimeout)
             .filter(|_| *kind == DelegationKind::Write)
     };
-    let attrs = match node.attributes_now().or_else(recent) {
+    let mut attrs = match node.attributes_now().or_else(recent) {
         Some(attrs) => attrs,
         None => node.volume().attributes(user, &node.file).await,
     };
-    let is_gone = match &attrs {
-        Ok(attrs) => export.is_none() || attrs.links == 0,
-        Err(error) => export.is_none() || *error == SourceError::Stale,
-    };
+    let is_kept = || node.volume().keeps_delegation(&*node.file, *kind == DelegationKind::Write);
+    // One call caches a small file's data again, which costs less than a recall and the holder's next OPEN.
+    if attrs.is_ok()
+        && node.file.is_small()
+        && !is_kept()
+        && node.volume().refresh_to_open(user, &node.file).await.is_ok()
+    {
+        attrs = node.attributes_now().unwrap_or(attrs);
+    }
+    // A file that has only lost its names can still be opened by the holder, which needs that for its local opens.
+    let is_gone = export.is_none() || attrs == Err(SourceError::Stale);
     let is_valid = match attrs {
         _ if is_gone => false,
+        Ok(attrs) if attrs.links == 0 => false,
+        _ if !is_kept() => false,
         Ok(attrs) if *kind == DelegationKind::Read => server.files.of(key).check_unchanged(key, stateid, attrs.change),
         Ok(attrs) => is_unchanged(server, &holder, pause, &attrs),
         // On an error keep a write delegation, since its holder could not flush and would lose its data.

@@ -19,7 +19,7 @@ pub async fn run(cx: &Context<'_>, args: &RemoveArgs) -> Result<ChangeInfo, Stat
         (break_delegation::begin(cx, directory).await?, break_delegation::begin_by_name(cx, directory, &name).await?);
     let needs_pin = |key| open_pin::needs_pin(cx.server, key);
     if call.resolve(cx, directory, &name).await.is_some() {
-        call.begin(Evidence::Absence);
+        call.begin(Evidence::Absence).await;
     }
     let unlinking = Unlinking::begin(&cx.server.namespace, cx.caller, directory, &name).await;
     let removed = match directory.remove(cx.caller, &name, needs_pin).await {

@@ -32,7 +32,7 @@ pub async fn run(cx: &Context<'_>, args: &RenameArgs) -> Result<RenameOk, Status
     );
     let needs_pin = |key| open_pin::needs_pin(cx.server, key);
     if let Some(object) = call.resolve(cx, source, &old).await {
-        call.begin(Evidence::Object(object.key()));
+        call.begin(Evidence::Object(object.key())).await;
     }
     let replacing = Unlinking::begin(&cx.server.namespace, cx.caller, target, &new).await;
     let renamed = match source.rename(cx.caller, &old, target, &new, needs_pin).await {

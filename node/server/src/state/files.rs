@@ -3,6 +3,7 @@
 //! [`StateTable`] is sharded by file into [`FileTable`]s, so calls on different files rarely contend. Invariants: a
 //! stateid's first byte names its shard, and a file without opens has no entry.
 
+mod aliases;
 mod delegations;
 mod unresolved;
 
@@ -19,6 +20,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use xxhash_rust::xxh3::xxh3_64;
 
+pub(crate) use self::aliases::Requested;
 pub use self::delegations::{DelegationInfo, DelegationKind, DelegationRequest, Need, RegistryId};
 use self::delegations::{Delegations, Totals, is_delegation};
 use super::{
@@ -158,6 +160,8 @@ pub struct StateTable {
     shards: Box<[Mutex<FileTable>]>,
     delegated: Arc<Totals>,
     pub(crate) unresolved: unresolved::UnresolvedDelegations,
+    /// Locked before a shard, never after.
+    aliases: Mutex<aliases::Aliases>,
     /// Notified when a delegation is returned or revoked.
     pub returned: Notify,
 }
@@ -174,6 +178,7 @@ impl StateTable {
             shards: (0..SHARDS).map(table).collect(),
             delegated,
             unresolved: Default::default(),
+            aliases: Mutex::default(),
             returned: Notify::new(),
         }
     }
@@ -400,6 +405,9 @@ impl FileTable {
         let other = self.new_other();
         let state = self.files.entry(file).or_default();
         state.fsid = request.fsid;
+        if let Some(pin) = self.delegations.pins.remove(&file) {
+            state.pin = Some(pin);
+        }
         let is_own = |open: &Open| open.client == request.client && open.owner == request.owner;
         let conflicts = |open: &&Open| request.access & open.deny != 0 || request.deny & open.access != 0;
         let conflict = state.opens.iter().filter(|open| !is_own(open)).find(conflicts).map(|open| open.client);
@@ -729,10 +737,18 @@ impl FileTable {
         self.files.get(&file).is_some_and(|state| state.pin.is_some())
     }
 
-    /// Stores a pin until the file's last CLOSE. Returns the pin that it replaces, or `pin` if the file is not open.
+    /// Whether a client may have the file open, also under a delegation, and the file has no effective pin.
+    pub(crate) fn lacks_pin(&self, file: StateKey) -> bool {
+        let is_held = self.is_pinned(file) || self.delegations.pins.get(&file).is_some_and(|pin| pin.holds());
+        (self.is_open(file) || self.delegations.is_delegated(file)) && !is_held
+    }
+
+    /// Stores a pin until the file is neither open nor delegated. Returns the pin that it replaces, or `pin` if it is not
+    /// needed.
     pub fn set_pin(&mut self, file: StateKey, pin: Box<dyn OpenPin>) -> Option<Box<dyn OpenPin>> {
         match self.files.get_mut(&file) {
             Some(state) => state.pin.replace(pin),
+            None if self.delegations.is_delegated(file) => self.delegations.pins.insert(file, pin),
             None => Some(pin),
         }
     }
@@ -785,10 +801,12 @@ impl FileTable {
         self.files.values().map(count).fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))
     }
 
-    /// Removes the entry of a file without opens, which has no locks either, and returns its pin.
+    /// Removes the entry of a file without opens, which has no locks either, and returns its pin unless a delegation
+    /// needs it.
     fn prune(&mut self, file: StateKey) -> Option<Box<dyn OpenPin>> {
         let empty = self.files.get(&file).is_some_and(|state| state.opens.is_empty());
-        empty.then(|| self.files.remove(&file))?.and_then(|state| state.pin)
+        let pin = empty.then(|| self.files.remove(&file))??.pin?;
+        self.set_pin(file, pin)
     }
 }
 

@@ -29,6 +29,8 @@ pub(crate) struct WriteWatch {
     /// The delegation came from another node, and the file had changed since it was granted: by the holder or not.
     is_unverified: bool,
     unverified_since: Option<Now>,
+    /// A change at the source has been found.
+    is_outdated: bool,
 }
 
 impl WriteWatch {
@@ -39,6 +41,7 @@ impl WriteWatch {
             generation: 0,
             is_unverified: false,
             unverified_since: None,
+            is_outdated: false,
         }
     }
 
@@ -60,7 +63,18 @@ impl WriteWatch {
         if matches {
             self.baseline = version;
         }
+        self.is_outdated |= !matches;
         matches
+    }
+
+    pub(crate) fn set_outdated(&mut self) {
+        self.is_outdated = true;
+    }
+
+    /// Whether these attributes may include a change that the holder has not made.
+    pub(crate) fn may_be_foreign(&self, attributes: &FileAttributes) -> bool {
+        let differs = matches!(self.baseline, Baseline::Version(changed, size) if (changed, size) != (attributes.changed, attributes.size));
+        self.is_outdated || differs
     }
 
     /// Whether a change at the source may have stayed hidden for the attribute timeout, so that a recall is due.

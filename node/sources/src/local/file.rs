@@ -208,6 +208,9 @@ pub(super) struct Shared {
     pins: [Mutex<Pins>; PIN_SHARDS],
     failures: Mutex<HashMap<u128, Errno>>,
     failure_count: AtomicUsize,
+    /// Counts the write-back errors that were dropped unreported. It is part of the write verifier, so that clients then
+    /// send their uncommitted data again.
+    pub(super) dropped_failures: AtomicU64,
 }
 
 impl Shared {
@@ -220,6 +223,7 @@ impl Shared {
             pins: std::array::from_fn(|_| Mutex::default()),
             failures: Mutex::default(),
             failure_count: AtomicUsize::new(0),
+            dropped_failures: AtomicU64::new(0),
         }
     }
 
@@ -310,6 +314,7 @@ impl Shared {
             && let Some(&victim) = failures.keys().next()
         {
             failures.remove(&victim);
+            self.dropped_failures.fetch_add(1, Ordering::AcqRel);
         }
         failures.insert(key, errno);
         self.failure_count.store(failures.len(), Ordering::Release);

@@ -311,3 +311,10 @@ fn kernel_has_fine_clocks() -> bool {
     let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
     version >= (6, 13)
 }
+
+impl LocalSource {
+    /// This source's part of the write verifier. A write reads it before it begins, and a commit after it has ended.
+    fn write_verifier(&self) -> u64 {
+        self.shared.dropped_failures.load(std::sync::atomic::Ordering::Acquire)
+    }
+}

@@ -240,18 +240,19 @@ impl Volume for LocalVolume {
         data: Bytes,
         stable: bool,
     ) -> Result<WriteDone> {
+        let verifier = self.0.write_verifier();
         let count = if stable || data.len() >= BLOCKING_WRITE_MIN {
             let user = user.clone();
             self.on_disk(file, move |source, file| source.write(&user, file, offset, &data, stable)).await?
         } else {
             self.0.write(user, downcast(&**file)?, offset, &data, false)?
         };
-        Ok(WriteDone { count: count as u64, stable, verifier: 0 })
+        Ok(WriteDone { count: count as u64, stable, verifier })
     }
 
     async fn commit(&self, _user: &Credentials, file: &Arc<dyn Object>) -> Result<u64> {
         self.on_disk(file, |source, file| source.commit(file)).await?;
-        Ok(0)
+        Ok(self.0.write_verifier())
     }
 
     async fn sync(&self, objects: Vec<Arc<dyn Object>>) -> Result<()> {
@@ -390,8 +391,9 @@ impl Volume for LocalVolume {
         let copy = move |source: &LocalSource, file: &Arc<LocalFile>| {
             source.copy_range(&user, file, offset, &target, at, length)
         };
+        let verifier = self.0.write_verifier();
         let count = self.on_disk(from.file, copy).await?;
-        Ok(WriteDone { count, stable: false, verifier: 0 })
+        Ok(WriteDone { count, stable: false, verifier })
     }
 
     async fn clone_range(&self, user: &Credentials, from: FileAt<'_>, to: FileAt<'_>, length: u64) -> Result<()> {

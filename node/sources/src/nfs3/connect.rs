@@ -1,7 +1,7 @@
 //! Background tasks that keep an NFSv3 source connected and mounted (RFC 1813 §5, RFC 1833 §3).
 //!
-//! All NFS connections go to one address, and the host name is resolved again once all are lost. MNT is repeated only
-//! if it failed or the root handle became stale.
+//! All NFS connections go to one address, and the host name is resolved again once all are lost. MNT is repeated if
+//! it failed, if the root handle became stale, and when the path is resolved again for a client.
 //!
 //! The first MNT is followed by UMNT at once. The server's mount list is advisory, Linux reads all of it for each MNT,
 //! and a Spot node that vanishes would leave an entry for each export.
@@ -263,12 +263,12 @@ fn known_mount_port(engine: &Engine) -> Option<u16> {
     u16::try_from(engine.mount_port.load(Ordering::Relaxed)).ok().filter(|port| *port != 0)
 }
 
-/// The paths in the server's export list.
-pub(super) async fn list_exports(engine: &Engine) -> Result<Vec<Vec<u8>>, ConnectError> {
+/// The server's export list.
+pub(super) async fn list_exports(engine: &Engine) -> Result<Vec<mount::ExportNode>, ConnectError> {
     let mut first_error = None;
     for port in mount_ports(engine).await {
         match call_once::<Export>(engine, port, engine.options.call_timeout, &()).await {
-            Ok(exports) => return Ok(exports.0.into_iter().map(|export| export.path.to_vec()).collect()),
+            Ok(exports) => return Ok(exports.0),
             Err(error) => first_error = first_error.or(Some(error)),
         }
     }
@@ -345,6 +345,33 @@ async fn keep_mounted(engine: Arc<Engine>) {
     }
 }
 
+impl Engine {
+    /// Sends MNT again, because the path may lead to another directory by now. Other calls do not wait for it, and `root`
+    /// stays in use unless the server says that the path is missing.
+    pub(super) async fn resolve_again(&self, root: Root) -> Result<Root, SourceError> {
+        let Some(port) = known_mount_port(self) else { return Ok(root) };
+        let attempt =
+            Attempt { number: root.number, stays_listed: root.stays_listed, mnt_timeout: self.options.call_timeout };
+        match mount_at(self, attempt, vec![port]).await {
+            Ok(resolved) => {
+                self.root.send_modify(|current| {
+                    if let Some(Ok(current)) = current
+                        && current.number == root.number
+                    {
+                        *current = resolved;
+                    }
+                });
+                Ok(resolved)
+            }
+            Err(ConnectError::Refused(status @ (Status::NoEnt | Status::NotDir))) => Err(source_error(status)),
+            Err(error) => {
+                tracing::debug!(%error, path = %self.path, "cannot resolve the source's path again");
+                Ok(root)
+            }
+        }
+    }
+}
+
 /// One attempt to mount. The first two fields are those of [`Root`].
 #[derive(Clone, Copy)]
 struct Attempt {
@@ -368,7 +395,7 @@ async fn mount(engine: &Engine, attempt: Attempt) -> Result<Root, ConnectError> 
 
 async fn mount_at(engine: &Engine, attempt: Attempt, ports: Vec<u16>) -> Result<Root, ConnectError> {
     let (path, Attempt { number, stays_listed, mnt_timeout }) = (path(engine)?, attempt);
-    let mut failed = ConnectError::Closed;
+    let (mut failed, resolved_at) = (ConnectError::Closed, Instant::now());
     for port in ports {
         let reply = async {
             let limit = CONNECT_TIMEOUT.min(engine.options.call_timeout);
@@ -404,7 +431,7 @@ async fn mount_at(engine: &Engine, attempt: Attempt, ports: Vec<u16>) -> Result<
         let (limits, _) = tokio::join!(limits, timeout(UMNT_WAIT, unlist));
         let limits = limits.map_err(|_| ConnectError::TimedOut)??;
         engine.has_acls.get_or_try_init(|| acl::is_supported(engine)).await?;
-        return Ok(Root { handle, number, stays_listed, limits });
+        return Ok(Root { handle, number, stays_listed, limits, resolved_at });
     }
     Err(failed)
 }

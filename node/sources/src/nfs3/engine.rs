@@ -103,6 +103,8 @@ pub(super) struct Root {
     pub stays_listed: bool,
     /// FSINFO and PATHCONF.
     pub limits: ServerLimits,
+    /// When MNT was sent.
+    pub resolved_at: std::time::Instant,
 }
 
 /// The server's limits.

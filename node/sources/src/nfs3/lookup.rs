@@ -262,11 +262,16 @@ impl Nfs3Source {
         getattrs.collect::<Vec<_>>().await;
     }
 
-    /// The directory that MOUNT gave, mounted again if its handle has turned stale.
+    /// The directory that MOUNT gives for the path.
     pub(super) async fn root_object(&self, by: &RequestContext) -> Result<ObjectInfo, SourceError> {
-        let mut may_remount = true;
+        /// The calls of one mount share an MNT that is no older than this.
+        const MNT_VALIDITY: std::time::Duration = std::time::Duration::from_millis(500);
+        let (mut may_remount, began) = (true, std::time::Instant::now());
         loop {
-            let root = self.engine.mounted().await?;
+            let mut root = self.engine.mounted().await?;
+            if may_remount && began > root.resolved_at + MNT_VALIDITY {
+                root = Box::pin(self.engine.resolve_again(root)).await?;
+            }
             let id = ObjectId { fsid: SourceFsid(0), handle: root.handle };
             match self.object_by_handle(by, &id, LookupOptions { access: true, read: 0, open: false }).await {
                 Err(SourceError::Stale | SourceError::BadHandle) if std::mem::take(&mut may_remount) => {

@@ -127,6 +127,14 @@ impl Drop for Nfs3Source {
 /// # Errors
 /// No MOUNT service answers. The text gives the reason.
 pub async fn list_exports(options: Nfs3Options) -> Result<Vec<Vec<u8>>, String> {
+    Ok(export_list(options).await?.into_iter().map(|export| export.path.to_vec()).collect())
+}
+
+/// As [`list_exports`], with the clients of each export.
+///
+/// # Errors
+/// See [`list_exports`].
+pub async fn export_list(options: Nfs3Options) -> Result<Vec<forebay_proto::nfs3::mount::ExportNode>, String> {
     let engine = Engine::new(options, Arc::new(SourceCounters::new("")));
     connect::list_exports(&engine).await.map_err(|error| error.to_string())
 }

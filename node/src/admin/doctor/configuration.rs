@@ -10,8 +10,7 @@ pub(super) fn findings(admin: &AdminState) -> Vec<Finding> {
     let (version, nodes) = admin.server.plane.read(|state| (state.cluster_version(), state.nodes.ring().members.len()));
     if version < LATEST_VERSION {
         let why = format!(
-            "the cluster is at version {version} of {LATEST_VERSION}: unused filehandles and node keys are not \
-             removed from the metadata store"
+            "the cluster is at version {version} of {LATEST_VERSION}: the fixes and features of later versions are off"
         );
         let advice = "Run `forebay upgrade finalize` once all nodes run this release and you do not need to roll back.";
         add_finding(&mut findings, Severity::Info, "upgrade-not-finalised", why, advice);

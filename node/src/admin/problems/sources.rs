@@ -31,6 +31,10 @@ pub(super) fn add(admin: &AdminState, findings: &mut Vec<Finding>) {
     }
     findings.extend(down.into_iter().map(|(server, sources)| unreachable(server, &sources)));
     add_owners(admin, findings);
+    for why in admin.exports.iter().flat_map(|exports| exports.open_rules()) {
+        let advice = "Name a client network in the rule, such as 10.0.0.0/8, or set follow_clients=on.";
+        add_finding(findings, Severity::Warning, "discovery-open", why, advice);
+    }
     for (key, error) in admin.exports.iter().flat_map(|exports| exports.failures()).take(FAILED_MAX) {
         if table::is_rule(&key) {
             let advice = "Known exports are still served. `forebay probe` shows what the server lists.";
@@ -75,7 +79,7 @@ pub(crate) fn root_problem(source: &NetworkSource) -> Option<Finding> {
             "Check the path, and that the file server exports it to the address of each node.",
         ),
         // A source that squashes root may still admit the clients' users.
-        SourceError::Errno(libc::EACCES | libc::EPERM) if source.cached.root_now().is_some() => return None,
+        SourceError::Errno(libc::EACCES | libc::EPERM) if source.cached.has_root() => return None,
         SourceError::Errno(libc::EACCES | libc::EPERM) => (
             "export-refused",
             "the server denies access".to_owned(),

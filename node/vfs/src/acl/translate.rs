@@ -210,6 +210,11 @@ pub fn to_stored_nfs4(acls: &PosixAcls, current: &[AclEntry], is_directory: bool
     Some(entries)
 }
 
+/// Whether two sets of POSIX ACLs grant the same once their masks are applied, which is all that NFSv4 can store.
+pub fn have_same_effect(one: &PosixAcls, other: &PosixAcls, is_directory: bool) -> bool {
+    to_nfs4(one, is_directory) == to_nfs4(other, is_directory)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -44,7 +44,17 @@ impl Namespace {
     /// The root of an export. If the caller cannot use it, the result is the pseudo directory that leads to the exports
     /// inside it, or else an error: `denied` if the export does not admit the caller.
     pub(crate) async fn enter(&self, export: &Arc<Export>, caller: &Caller, denied: Status) -> Result<Node, Status> {
-        let root = if export.allows(caller) { self.export_root(export, caller).await } else { Err(denied) };
+        let root = if export.allows(caller) { self.root_to_mount(export, caller).await } else { Err(denied) };
+        self.or_overlay(root, export, caller)
+    }
+
+    /// As [`Namespace::enter`], for an entry of a listing, which does not resolve the export's path again.
+    pub(crate) async fn enter_listed(&self, export: &Arc<Export>, caller: &Caller) -> Result<Node, Status> {
+        let root = if export.allows(caller) { self.export_root(export, caller).await } else { Err(Status::NoEnt) };
+        self.or_overlay(root, export, caller)
+    }
+
+    fn or_overlay(&self, root: Result<Node, Status>, export: &Arc<Export>, caller: &Caller) -> Result<Node, Status> {
         if !export.allows(caller) && self.tree().overlay_of(export).is_none() {
             export.log_refusal(caller);
         }
@@ -217,7 +227,7 @@ impl Namespace {
         let tree = self.tree();
         if let Some((export, path)) = tree.enclosing(id).filter(|(export, _)| export.allows(caller)) {
             match mount_points::resolve(export, path).await {
-                Ok(file) => return self.node(export, file).await.map(Node::File),
+                Ok(file) => return self.node(export.for_client(caller.address), file).await.map(Node::File),
                 Err(SourceError::Unavailable) => return Err(Status::Delay),
                 Err(_) => {}
             }

@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use forebay_proto::cluster;
-use forebay_vfs::{Credentials, delegation::RecallCooldown};
+use forebay_vfs::{Credentials, FileAttributes, delegation::RecallCooldown};
 
 use super::*;
 use crate::{
@@ -142,6 +142,8 @@ pub(super) struct Delegations {
     count: usize,
     /// Revoked delegations that their clients have not freed yet.
     revoked: HashMap<Other, ClientId>,
+    /// The pins of delegated files without an open. A holder opens such a file without a call.
+    pub(super) pins: HashMap<StateKey, Box<dyn OpenPin>>,
     /// Objects being mutated without an open, with the mutating clients.
     changing: HashMap<StateKey, Vec<Option<ClientId>>>,
     cooldown: RecallCooldown<StateKey, ahash::RandomState>,
@@ -162,6 +164,10 @@ impl Delegations {
         self.files.get(&file).is_some_and(|entries| entries.iter().any(|entry| entry.conflicts_with(by, need)))
     }
 
+    pub(super) fn is_delegated(&self, file: StateKey) -> bool {
+        self.files.contains_key(&file)
+    }
+
     fn find(&self, file: StateKey, client: ClientId, other: &Other) -> Option<&Delegation> {
         let entries = self.files.get(&file)?;
         entries.iter().find(|entry| entry.info.stateid.other == *other && entry.info.client == client)
@@ -177,6 +183,7 @@ impl Delegations {
         let removed: Vec<Delegation> = entries.extract_if(.., |entry| filter(entry)).collect();
         if entries.is_empty() {
             self.files.remove(&file);
+            self.pins.remove(&file);
         }
         for entry in &removed {
             self.count -= 1;
@@ -501,6 +508,26 @@ impl FileTable {
     /// Whether the file's current change attribute matches the baseline of a read delegation.
     pub fn check_unchanged(&mut self, file: StateKey, stateid: &Stateid, change: u64) -> bool {
         self.delegations.find_mut(file, stateid).is_none_or(|entry| *entry.baseline.get_or_insert(change) == change)
+    }
+
+    /// The change attribute to report to `client` if it has a delegation of the file, and `attributes` may show a change
+    /// that it has not made.
+    ///
+    /// A holder takes every new change attribute for the result of its own work, and keeps its pages. It must therefore
+    /// meet the new value only after it has returned the delegation.
+    pub(crate) fn change_for_holder(
+        &self,
+        file: StateKey,
+        client: ClientId,
+        attributes: &FileAttributes,
+    ) -> Option<u64> {
+        let entry = self.delegations.files.get(&file)?.iter().find(|entry| entry.info.client == client)?;
+        if let Some(watch) = &entry.watch {
+            return watch.may_be_foreign(attributes).then_some(entry.info.change);
+        }
+        let writes = |open: &Open| open.client == client && open.access & open::ACCESS_WRITE != 0;
+        let may_write = || self.files.get(&file).is_some_and(|state| state.opens.iter().any(writes));
+        entry.baseline.filter(|baseline| *baseline != attributes.change && !may_write())
     }
 
     /// Returns the write delegation of a client other than `by`.

@@ -1,0 +1,166 @@
+//! Access masks, as the source reports them for each user.
+//!
+//! A refusal to write that the mode does not explain may come from a read-only file system, and then ends without a
+//! change of the object. Such refusals are served only while the source has repeated one of them within the last
+//! second, so a source that stays read-only gets one call a second and not one for each file.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use forebay_vfs::{
+    AccessMask, Credentials, FileAttributes, FileKind, SourceError,
+    remote::{LookupOptions, LookupTarget},
+    volume::AccessAndAttributes,
+};
+
+use super::{AttributeCache, horizons::Horizon};
+use crate::{
+    file::{CachedFile, CoarseTime, FileState, digest},
+    policy::OPEN_VALIDITY,
+};
+
+/// What is known of the refusals that the mode does not explain.
+#[derive(Debug, Default)]
+pub(super) struct Refusals {
+    /// Until when they may be served, by a hash of the user ID. One user's refusal may outlast another's.
+    confirmed: [Horizon; 31],
+    /// Those requested before this time are void, because one of them has ended.
+    lifted: parking_lot::Mutex<Option<CoarseTime>>,
+}
+
+impl Refusals {
+    fn confirmed(&self, user: &Credentials) -> &Horizon {
+        &self.confirmed[user.uid as usize % self.confirmed.len()]
+    }
+}
+
+/// Whether the mode alone would let the user write.
+fn mode_allows_write(user: &Credentials, attributes: &FileAttributes) -> bool {
+    let is_member = || user.gid == attributes.gid || user.groups.contains(&attributes.gid);
+    let bit = if user.uid == attributes.uid {
+        0o200
+    } else if is_member() {
+        0o020
+    } else {
+        0o002
+    };
+    matches!(attributes.kind, FileKind::Regular | FileKind::Directory) && (attributes.mode & bit != 0 || user.uid == 0)
+}
+
+impl AttributeCache {
+    /// A user's access mask, if it is cached and has not expired. The entry itself is not validated.
+    pub(crate) fn cached_access(
+        &self,
+        user: &Credentials,
+        file: &CachedFile,
+        state: &FileState,
+        now: Instant,
+    ) -> Option<AccessMask> {
+        let mask = state.access(digest(user), self.access_cutoff(file, now))?;
+        if mask.write || !mode_allows_write(user, &state.attributes) {
+            return Some(mask);
+        }
+        let lifted = self.refusals.lifted.lock().unwrap_or(CoarseTime::NEVER);
+        state.access(digest(user), lifted).filter(|_| self.refusals.confirmed(user).covers(now))
+    }
+
+    /// Caches the mask in the reply to a request that was sent at `sent`.
+    pub(super) fn cache_access(&self, user: &Credentials, state: &mut FileState, mask: AccessMask, sent: Instant) {
+        let was_refused = state.access(digest(user), CoarseTime::NEVER).is_some_and(|before| !before.write);
+        if mask.write && was_refused {
+            *self.refusals.lifted.lock() = Some(CoarseTime::at(sent + Duration::from_secs(1)));
+        } else if !mask.write && mode_allows_write(user, &state.attributes) {
+            self.refusals.confirmed(user).advance(Instant::now() + OPEN_VALIDITY);
+        }
+        state.set_access(digest(user), mask, CoarseTime::at(sent));
+    }
+
+    /// Fetches and caches a user's access mask and the attributes from the source itself.
+    pub(crate) async fn access_at_source(
+        &self,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+    ) -> Result<AccessMask, SourceError> {
+        let (stamp, options) = (self.stamp_request(), LookupOptions { access: true, ..LookupOptions::default() });
+        let reply = self.lookup_at_source(user, LookupTarget::Object(file.id()), options).await;
+        let info = reply.and_then(|reply| reply.object).map_err(|error| self.mark_if_stale(file, error))?;
+        self.admit_with_access(user, &info, Some(file), stamp);
+        info.access.ok_or(SourceError::UNSUPPORTED)
+    }
+
+    /// The oldest request time for which an access mask is still valid. Masks last for the maximum attribute timeout.
+    pub(crate) fn access_cutoff(&self, file: &CachedFile, now: Instant) -> CoarseTime {
+        now.checked_sub(self.context.policy().max_timeout(file.kind())).map_or(CoarseTime::NEVER, CoarseTime::at)
+    }
+
+    /// A user's access mask, if it is cached and valid.
+    pub(crate) fn access_now(&self, user: &Credentials, file: &CachedFile) -> Option<AccessMask> {
+        self.with_access(user, file, |access, _| access)
+    }
+
+    /// Combines [`AttributeCache::access_now`] and [`AttributeCache::attributes_now`].
+    pub(crate) fn access_and_attributes_now(
+        &self,
+        user: &Credentials,
+        file: &CachedFile,
+    ) -> Option<AccessAndAttributes> {
+        self.with_access(user, file, |access, state| AccessAndAttributes {
+            may: access,
+            attributes: Some(self.client_attributes(state, state.attributes.clone())),
+        })
+    }
+
+    fn with_access<T>(
+        &self,
+        user: &Credentials,
+        file: &CachedFile,
+        build: impl FnOnce(AccessMask, &FileState) -> T,
+    ) -> Option<T> {
+        let now = Instant::now();
+        let state = file.state();
+        if !self.is_hit(file, &state, now) {
+            return None;
+        }
+        Some(build(self.cached_access(user, file, &state, now)?, &state))
+    }
+
+    /// As [`AttributeCache::attributes_since`], for a user's access mask.
+    pub(crate) fn access_since(&self, user: &Credentials, file: &CachedFile, began: Instant) -> Option<AccessMask> {
+        let state = file.state();
+        let is_recent = !state.gone && state.asked.is_some_and(|validated_at| validated_at >= began);
+        if is_recent { self.cached_access(user, file, &state, Instant::now()) } else { None }
+    }
+
+    /// A user's access mask as the source reports it, from the cache if possible.
+    pub(crate) async fn access(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+    ) -> Result<AccessMask, SourceError> {
+        if let Some(mask) = self.access_now(user, file) {
+            return Ok(mask);
+        }
+        let stamp = self.stamp_request();
+        let info = self
+            .lookup_attributes(
+                user,
+                LookupTarget::Object(file.id()),
+                LookupOptions { access: true, ..LookupOptions::default() },
+            )
+            .await;
+        let info = match info {
+            Err(SourceError::Unavailable) => {
+                let state = file.state();
+                let cached =
+                    state.access(digest(user), CoarseTime::NEVER).filter(|_| self.may_serve_stale(file, &state));
+                return cached.ok_or(SourceError::Unavailable);
+            }
+            Err(error) => return Err(self.mark_if_stale(file, error)),
+            Ok(info) => info,
+        };
+        self.admit_with_access(user, &info, Some(file), stamp);
+        info.access.ok_or(SourceError::UNSUPPORTED)
+    }
+}

@@ -1,0 +1,177 @@
+//! Who owns an object and its chunks: the one interface between the cache's rules and the other nodes.
+//!
+//! A [standalone node](Standalone) is the owner of everything. `cluster/ownership.rs` has the implementation for a
+//! cluster. No other part of the cache asks which of the two it runs on.
+
+use std::{sync::Arc, time::Instant};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use forebay_coherence::Expiry;
+use forebay_meta::state::{FileKey, NodeId};
+use forebay_proto::cluster::Ring;
+use forebay_store::ChunkKey;
+use forebay_vfs::{
+    FileAttributes, ObjectId, SourceError,
+    remote::{DataRead, LookupOptions, LookupResult, LookupTarget, Page, RemoteSource, RequestContext},
+};
+
+use crate::{CHUNK, counters::CachedCounters, dir_page::OwnershipStamp, file::FileState};
+
+type Result<T> = std::result::Result<T, SourceError>;
+
+/// A chunk of one version of a file.
+#[derive(Clone, Debug)]
+pub(crate) struct ChunkSpec {
+    pub(crate) id: ObjectId,
+    pub(crate) key: ChunkKey,
+    /// The file's attributes in the requested version.
+    pub(crate) attributes: FileAttributes,
+    /// No later version has the same attributes.
+    pub(crate) is_stable: bool,
+}
+
+impl ChunkSpec {
+    pub(crate) fn offset(&self) -> u64 {
+        u64::from(self.key.index) * CHUNK
+    }
+
+    /// The expected length in bytes.
+    pub(crate) fn length(&self) -> u64 {
+        self.attributes.size.saturating_sub(self.offset()).min(CHUNK)
+    }
+}
+
+/// The result of asking for a chunk's stripe owner.
+#[derive(Clone, Debug)]
+pub(crate) enum OwnerFetch {
+    /// This node must fill the chunk.
+    Mine,
+    Data {
+        bytes: Bytes,
+        is_repeated: bool,
+    },
+    /// The stripe owner is unreachable or slow, or cannot provide the chunk.
+    Unavailable,
+}
+
+#[async_trait]
+pub(crate) trait Ownership: Send + Sync {
+    /// Whether this node is the file owner, and so sees all mutations of the object.
+    fn is_owner(&self, key: FileKey) -> bool;
+
+    /// Since when it has been that, if the object had another owner before.
+    fn owned_since(&self, key: FileKey) -> Option<Instant>;
+
+    /// Whether this node knows of a write intent for the object.
+    fn is_changing(&self, key: FileKey) -> bool;
+
+    /// Whether no mutation that another node has acknowledged or shown can be missing from a cache entry.
+    fn is_coherent(&self, key: FileKey, state: &FileState) -> bool;
+
+    /// `None` while entries cannot be validated as a whole.
+    fn stamp(&self) -> Option<OwnershipStamp>;
+
+    /// This node and its ring, if there is one.
+    fn ring(&self) -> Option<(NodeId, Arc<Ring>)>;
+
+    /// The number of nodes that own objects.
+    fn owners(&self) -> usize {
+        self.ring().map_or(1, |(_, ring)| ring.members().len())
+    }
+
+    /// The source itself. No node learns of the versions in its replies, which must therefore not reach a client.
+    fn source(&self) -> &Arc<dyn RemoteSource>;
+
+    /// Looks up targets at the source, bypassing their file owners.
+    async fn lookup_at_source(
+        &self,
+        ctx: &RequestContext,
+        targets: &[LookupTarget],
+        options: LookupOptions,
+    ) -> Result<Vec<Result<LookupResult>>>;
+
+    /// Lists about `bytes` after a cookie and its verifier at the source, bypassing the directory's owner.
+    async fn list_at_source(&self, ctx: &RequestContext, dir: &ObjectId, at: (u64, u64), bytes: u32) -> Result<Page>;
+
+    /// Reads a chunk at the source, which may have another version.
+    async fn read_at_source(&self, ctx: &RequestContext, chunk: &ChunkSpec) -> Result<DataRead>;
+
+    async fn fetch_from_owner(&self, ctx: &RequestContext, chunk: &ChunkSpec, counters: &CachedCounters) -> OwnerFetch;
+
+    /// A chunk from the cache of a node that owned its stripe in an earlier ring.
+    async fn fetch_from_former_owner(&self, chunk: &ChunkSpec, counters: &CachedCounters) -> Option<Bytes>;
+
+    async fn expire_peers(&self, scopes: &[Expiry]);
+
+    /// Leaves the repair of the names that lead to a vanished object to its file owner. `false` if this node must do it.
+    async fn request_repair(&self, key: FileKey) -> bool;
+}
+
+/// The ownership of a node without peers.
+pub(crate) struct Standalone(pub(crate) Arc<dyn RemoteSource>);
+
+#[async_trait]
+impl Ownership for Standalone {
+    fn is_owner(&self, _: FileKey) -> bool {
+        true
+    }
+
+    fn owned_since(&self, _: FileKey) -> Option<Instant> {
+        None
+    }
+
+    fn is_changing(&self, _: FileKey) -> bool {
+        false
+    }
+
+    fn is_coherent(&self, _: FileKey, _: &FileState) -> bool {
+        true
+    }
+
+    fn stamp(&self) -> Option<OwnershipStamp> {
+        Some(OwnershipStamp(None))
+    }
+
+    fn ring(&self) -> Option<(NodeId, Arc<Ring>)> {
+        None
+    }
+
+    fn source(&self) -> &Arc<dyn RemoteSource> {
+        &self.0
+    }
+
+    async fn lookup_at_source(
+        &self,
+        ctx: &RequestContext,
+        targets: &[LookupTarget],
+        options: LookupOptions,
+    ) -> Result<Vec<Result<LookupResult>>> {
+        match targets {
+            [target] => Ok(vec![self.0.lookup_attributes(ctx, target, options).await]),
+            targets => self.0.lookup_attributes_many(ctx, targets, options).await,
+        }
+    }
+
+    async fn list_at_source(&self, ctx: &RequestContext, dir: &ObjectId, at: (u64, u64), bytes: u32) -> Result<Page> {
+        self.0.read_directory(ctx, dir, at.0, at.1, bytes).await
+    }
+
+    async fn read_at_source(&self, ctx: &RequestContext, chunk: &ChunkSpec) -> Result<DataRead> {
+        self.0.fetch(ctx, &chunk.id, chunk.offset(), chunk.length() as u32).await
+    }
+
+    async fn fetch_from_owner(&self, _: &RequestContext, _: &ChunkSpec, _: &CachedCounters) -> OwnerFetch {
+        OwnerFetch::Mine
+    }
+
+    async fn fetch_from_former_owner(&self, _: &ChunkSpec, _: &CachedCounters) -> Option<Bytes> {
+        None
+    }
+
+    async fn expire_peers(&self, _: &[Expiry]) {}
+
+    async fn request_repair(&self, _: FileKey) -> bool {
+        false
+    }
+}

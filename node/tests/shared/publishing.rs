@@ -1,0 +1,204 @@
+//! Publishing at the source under `read-mostly`: clients of one node or of three get the old version or the new one.
+
+use std::{
+    fs,
+    ops::ControlFlow,
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _},
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use forebay_cache::CachedVolume;
+use forebay_node::source::{
+    Credentials, SeekWhat, SetAttributes, SourceError,
+    cached::{CachedOptions, Consistency, Policy},
+};
+use forebay_vfs::volume::{FileAt, NameIn, Object, Volume};
+
+use crate::cluster::{Cluster, Member, superuser};
+
+const MIB: usize = 1 << 20;
+const NODES: [u64; 2] = [1, 3];
+
+async fn start(nodes: u64, policy: Policy) -> Cluster {
+    let cluster = Cluster::start(nodes, CachedOptions { policy, readahead: 0, ..CachedOptions::default() }).await;
+    cluster.members.values().for_each(|member| member.cached.set_prefetching(false));
+    cluster
+}
+
+async fn read_mostly(nodes: u64) -> Cluster {
+    start(nodes, Policy::preset(Consistency::Scratch)).await
+}
+
+/// Returns once the file system's clock has ticked, so that the next change has a new ctime.
+fn next_tick() {
+    let now = || tempfile::tempfile().unwrap().metadata().map(|it| (it.ctime(), it.ctime_nsec())).unwrap();
+    let before = now();
+    while now() == before {}
+}
+
+fn put(cluster: &Cluster, path: &str, content: &[u8]) {
+    fs::create_dir_all(cluster.home.path().join(path).parent().unwrap()).unwrap();
+    cluster.write_file(path, content);
+}
+
+fn volume(member: &Member) -> CachedVolume {
+    CachedVolume(member.cached.clone())
+}
+
+async fn walk(member: &Member, path: &str) -> Result<Arc<dyn Object>, SourceError> {
+    let mut object: Arc<dyn Object> = member.root.clone();
+    for name in path.split('/') {
+        object = volume(member).lookup(&superuser(), &object, name.as_bytes()).await?;
+    }
+    Ok(object)
+}
+
+/// Opens a file by its filehandle and reads as many bytes as its size says, as a kernel does.
+async fn cat(member: &Member, file: &Arc<dyn Object>) -> Result<Vec<u8>, SourceError> {
+    let (volume, user, mut all) = (volume(member), superuser(), Vec::new());
+    volume.refresh_to_open(&user, file).await?;
+    let size = volume.attributes(&user, file).await?.size as usize;
+    while all.len() < size {
+        let (bytes, _) = volume.read(&user, file, all.len() as u64, MIB.min(size - all.len())).await?;
+        assert!(!bytes.is_empty(), "the file ends at {} of {size}", all.len());
+        all.extend_from_slice(&bytes);
+    }
+    Ok(all)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn vanished_file_repairs_the_whole_path_on_all_nodes_before_the_reply() {
+    for nodes in NODES {
+        let cluster = read_mostly(nodes).await;
+        let path = |name: &str| cluster.home.path().join(name);
+        put(&cluster, "tools/current/bin/tool", b"old");
+        put(&cluster, "tools/next/bin/tool", b"new");
+        let mut known = Vec::new();
+        for member in cluster.members.values() {
+            known.push(walk(member, "tools/current/bin/tool").await.unwrap());
+        }
+        next_tick();
+        fs::rename(path("tools/current"), path("tools/old")).unwrap();
+        fs::rename(path("tools/next"), path("tools/current")).unwrap();
+        fs::remove_dir_all(path("tools/old")).unwrap();
+
+        // A source that still has the file open serves it without names.
+        let first = cat(cluster.node(1), &known[0]).await;
+        assert!(first == Err(SourceError::Stale) || first == Ok(b"old".to_vec()), "{first:?}");
+        for member in cluster.members.values() {
+            let file = walk(member, "tools/current/bin/tool").await.unwrap();
+            assert_eq!(cat(member, &file).await.unwrap(), b"new", "{:?} of {nodes}", member.id);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn listing_has_the_names_of_files_that_were_replaced() {
+    // The files expire while their directory is still valid.
+    let files = Duration::from_nanos(1);
+    for nodes in NODES {
+        let cluster =
+            start(nodes, Policy { acregmin: files, acregmax: files, ..Policy::preset(Consistency::Scratch) }).await;
+        let names: Vec<_> = (10..40).map(|number| format!("f{number}")).collect();
+        names.iter().for_each(|name| put(&cluster, &format!("d/{name}"), b"old"));
+        for replaced in [0, 10] {
+            next_tick();
+            for name in &names[..replaced] {
+                put(&cluster, "d/.temporary", b"new");
+                fs::rename(cluster.home.path().join("d/.temporary"), cluster.home.path().join("d").join(name)).unwrap();
+            }
+            for member in cluster.members.values() {
+                let (dir, mut listed) = (walk(member, "d").await.unwrap(), Vec::new());
+                let mut sink = |entry: forebay_vfs::DirectoryEntry<Arc<dyn Object>>| {
+                    // The server omits an entry with such an error.
+                    if !matches!(entry.file, Some(Err(SourceError::Stale))) {
+                        listed.push(String::from_utf8(entry.name.to_vec()).unwrap());
+                    }
+                    ControlFlow::Continue(())
+                };
+                let limits = (100, MIB).into();
+                assert!(volume(member).read_directory(&superuser(), &dir, 0, limits, true, &mut sink).await.unwrap());
+                listed.sort();
+                assert_eq!(listed, names, "{:?} of {nodes}", member.id);
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn partly_cached_file_is_opened_at_its_new_version() {
+    for nodes in NODES {
+        let cluster = read_mostly(nodes).await;
+        for size in [7, 2 * MIB, 3 * MIB, 5 * MIB + 1] {
+            for reader in cluster.members.values() {
+                let name = format!("{size} at {}", reader.id.0);
+                put(&cluster, &name, &vec![b'o'; 3 * MIB]);
+                let file = walk(reader, &name).await.unwrap();
+                volume(reader).read(&superuser(), &file, 0, 100).await.unwrap();
+                next_tick();
+                put(&cluster, &name, &vec![b'n'; size]);
+                assert!(cat(reader, &file).await.unwrap() == vec![b'n'; size], "{name} of {nodes}");
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn seek_does_not_report_the_holes_of_another_version() {
+    for nodes in NODES {
+        let cluster = read_mostly(nodes).await;
+        put(&cluster, "image", &vec![b'o'; 2 * MIB]);
+        let (member, user) = (cluster.node(1), superuser());
+        let file = walk(member, "image").await.unwrap();
+        cat(member, &file).await.unwrap();
+        next_tick();
+        fs::File::create(cluster.home.path().join("image")).unwrap().set_len(2 * MIB as u64).unwrap();
+
+        let data = volume(member).seek(&user, FileAt { file: &file, offset: 0 }, SeekWhat::Data).await.unwrap();
+        let (bytes, _) = volume(member).read(&user, &file, 0, 1).await.unwrap();
+        assert!(data == Some(0) || bytes[0] == 0, "a hole is reported where READ returns data");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cached_refusal_does_not_block_a_write_that_the_source_allows() {
+    for nodes in NODES {
+        let cluster = read_mostly(nodes).await;
+        let user = Credentials { uid: 1000, gid: 1000, groups: Arc::from([]) };
+        put(&cluster, "shared", b"text");
+        let mut files = Vec::new();
+        for member in cluster.members.values() {
+            let file = walk(member, "shared").await.unwrap();
+            assert!(!volume(member).access(&user, &file).await.unwrap().write);
+            files.push((member, file));
+        }
+        next_tick();
+        fs::set_permissions(cluster.home.path().join("shared"), fs::Permissions::from_mode(0o666)).unwrap();
+        for (member, file) in files {
+            assert!(volume(member).access_to_write(&user, &file).await.unwrap().write, "{:?} of {nodes}", member.id);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn mutation_applies_to_all_spellings_at_a_source_that_ignores_case() {
+    for nodes in NODES {
+        let cluster = read_mostly(nodes).await;
+        cluster.upstream.ignores_case.store(true, Ordering::Relaxed);
+        let (writer, user) = (volume(cluster.node(1)), superuser());
+        let root: Arc<dyn Object> = cluster.node(1).root.clone();
+        let assert_exists = async |expected: bool| {
+            for member in cluster.members.values() {
+                assert_eq!(walk(member, "README").await.is_ok(), expected, "{:?} of {nodes}", member.id);
+            }
+        };
+        assert_exists(false).await;
+        writer.create(&user, &root, b"readme", true, &SetAttributes::default()).await.unwrap();
+        assert_exists(true).await;
+        let (from, to) =
+            (NameIn { directory: &root, name: &"readme".into() }, NameIn { directory: &root, name: &"other".into() });
+        writer.rename(&user, from, to, &|_| false).await.unwrap();
+        assert_exists(false).await;
+    }
+}
