@@ -1,4 +1,4 @@
-"""Carries out a script's sequences on both trees, and has the oracle judge each step.
+"""Carries out a script's sequences on both trees, and checks each step against the oracle.
 
 All sequences go through the phases together, so that they share their waits. A phase starts with the steps at the
 filer, while no client is active. The clients' steps of different sequences then run concurrently. A sequence ends at
@@ -194,7 +194,7 @@ class Run:
             self._probe(step)
         elif step.verb == "close":
             self._close_files()
-        elif step.verb == "knock":
+        elif step.verb == "try-mount":
             # While a volume is not exported, a node may serve what it has cached or refuse it.
             with suppress(MountError):
                 probes.observe("ls-lR", self._path(step.actor, CACHED, "."), step.user)
@@ -233,7 +233,7 @@ class Run:
             self.counts["facts left open"] += len(seen)
             return
         older = [change.before[oracle.probe_of(step)] for change in pending]
-        verdict = oracle.judge(seen, self._probe_directly(step), older)
+        verdict = oracle.check(seen, self._probe_directly(step), older)
         differences = [each for each in verdict.differences if not self._may_mix(step, since, pending, each)]
         unchecked = verdict.unchecked + len(verdict.differences) - len(differences)
         self.counts["facts within a timeout" if pending else "exact facts"] += len(seen) - unchecked

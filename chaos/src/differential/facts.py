@@ -1,6 +1,6 @@
 """What an application can learn about a file, in a form that is equal for equal files of the two trees.
 
-An observation maps keys of the form `ASPECT PATH` to values. The oracle judges each key by itself.
+An observation maps keys of the form `ASPECT PATH` to values. The oracle checks each key separately.
 """
 
 import errno

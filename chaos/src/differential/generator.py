@@ -8,7 +8,7 @@ from random import Random
 
 import filer
 from operations import ANY, MEMBERS, TREE, Subject
-from script import FILER, NOBODY, OWNER, STRANGER, TEAM, TEAM_MEMBER, VERSIONS, Script, Sequence, Step
+from script import FILER, NOBODY, OTHER_USER, OWNER, TEAM, TEAM_MEMBER, VERSIONS, Script, Sequence, Step
 from settings import (
     CACHED,
     DIRECT,
@@ -165,7 +165,7 @@ class _Author:
             self._add(FILER, "volume", filer.unexport(volume), 0)
             self._phase = 7
             self._add(NOBODY, "settle")
-            self._add(self._client("new"), "knock")
+            self._add(self._client("new"), "try-mount")
             self._phase = 8
             self._add(FILER, "volume", filer.export(volume, "rw"), 0)
             self._phase = 11
@@ -267,7 +267,7 @@ class _Author:
     def _choose_probe(self) -> tuple[tuple[str, ...], int, str, str]:
         """Returns the NFS versions that can make a probe, its user, its verb and its path."""
         random, subject, is_nfs4 = self._random, self._subject, self._volume.source == 4
-        user = random.choice([OWNER, OWNER, TEAM_MEMBER, STRANGER])
+        user = random.choice([OWNER, OWNER, TEAM_MEMBER, OTHER_USER])
         if subject.is_tree and random.random() < 0.6:
             verb = random.choice(["ls", "ls-lR"] * 5 + ["tar", "rsync", "cp-r"])
             return VERSIONS, user, verb, TREE

@@ -1,7 +1,7 @@
 //! The differential test: seeded everyday work on kernel clients, through Forebay and on a direct mount of Linux's
 //! server. `docs/chaos.md` describes it.
 //!
-//! The Python files in this directory generate, execute and judge the work. This module gives them a filer guest, a
+//! The Python files in this directory generate and execute the work, and check its results. This module gives them a filer guest, a
 //! client guest, and the nodes between the two.
 
 mod nodes;

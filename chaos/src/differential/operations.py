@@ -10,7 +10,7 @@ from functools import partial
 from random import Random
 
 from content import VARIANTS, tree_files
-from script import FILER, STRANGER, TEAM
+from script import FILER, OTHER_USER, TEAM
 from settings import Volume
 
 # A file fits into one chunk of the cache, and a large one can be cached in part.
@@ -144,7 +144,7 @@ class Subject:
             commands.append(f"ln -f {file} second-link")
         # A translated ACL may grant less than the original (docs/acls.md), so only the source's own model is set.
         if actor == FILER or (version == "3" and self._volume.source == 3):
-            commands.append(f"setfacl -m u:{STRANGER}:{random.choice(['r', 'rw', '-'])} {file}")
+            commands.append(f"setfacl -m u:{OTHER_USER}:{random.choice(['r', 'rw', '-'])} {file}")
         elif is_nfs4:
             commands.append(f"nfs4_setfacl -a A:g:{TEAM}:{random.choice(['R', 'RW'])} {file}")
         if actor == FILER or (is_nfs4 and version == "4.2"):

@@ -86,10 +86,10 @@ class Verdict:
 
 def compare(seen: Facts, direct: Facts) -> list[Difference]:
     """Compares two results that must be equal."""
-    return judge(seen, direct, []).differences
+    return check(seen, direct, []).differences
 
 
-def judge(seen: Facts, direct: Facts, older: list[Facts]) -> Verdict:
+def check(seen: Facts, direct: Facts, older: list[Facts]) -> Verdict:
     """Compares a probe's result with the direct mount's, and with those of the `older` versions that may be visible."""
     verdict = Verdict()
     for key in sorted(seen.keys() | direct.keys()):

@@ -9,12 +9,12 @@ from settings import Volume
 FILER = "filer"
 # The actor of a step that only waits.
 NOBODY = "-"
-OWNER, TEAM_MEMBER, STRANGER = 1000, 1001, 1002
+OWNER, TEAM_MEMBER, OTHER_USER = 1000, 1001, 1002
 TEAM = 3001
-GROUPS = {0: 0, OWNER: OWNER, TEAM_MEMBER: TEAM, STRANGER: STRANGER}
+GROUPS = {0: 0, OWNER: OWNER, TEAM_MEMBER: TEAM, OTHER_USER: OTHER_USER}
 VERSIONS = ("4.2", "4.1", "3")
 PROBES = tuple("read head tail stat access getfattr getfacl nfs4_getfacl ls ls-lR cp cp-r rsync tar".split())
-_CLIENT_VERBS = (*PROBES, "sh", "refused", "hold", "resume", "lock", "close", "knock")
+_CLIENT_VERBS = (*PROBES, "sh", "refused", "hold", "resume", "lock", "close", "try-mount")
 _VERBS: dict[str, tuple[str, ...]] = {
     FILER: ("rewrite", "create", "publish", "volume", "access-change"),
     NOBODY: ("age", "settle"),

@@ -7,7 +7,7 @@ from script import PROBES, Script, Step
 from settings import EVENTS
 
 MAX_VARIANTS = 60
-# Any other step is part of a pair, or keeps the sequence within what the oracle can judge.
+# Any other step is part of a pair, or keeps the sequence within what the oracle can check.
 _OPTIONAL = (*PROBES, "sh", "lock", "rewrite", "create", "publish")
 
 

@@ -16,7 +16,7 @@ READ = Step(1, "new-4.2", OWNER, "read", "$F")
 
 
 def keys(seen: Facts, direct: Facts, *older: Facts) -> list[str]:
-    return [difference.key for difference in oracle.judge(seen, direct, list(older)).differences]
+    return [difference.key for difference in oracle.check(seen, direct, list(older)).differences]
 
 
 def change(verb: str, before: str = OLD, is_raced: bool = False) -> Change:
