@@ -159,8 +159,17 @@ impl SharedLocks {
 
     /// As [`SharedLocks::test`], under all filehandles of the file.
     pub(crate) async fn test_file(&self, requested: Requested<'_>) -> Result<Option<LockConflict>, Status> {
-        let (file, wanted) = (key(requested.key), lock(requested.owner, requested.range, requested.write));
-        let find = |state: &forebay_meta::State| state.locks.conflict_in_file(file, Some(requested.identity), &wanted);
+        let wanted = lock(requested.owner, requested.range, requested.write);
+        self.find_conflict(requested.key, Some(requested.identity), wanted).await
+    }
+
+    async fn find_conflict(
+        &self,
+        file: StateKey,
+        identity: Option<FileKey>,
+        wanted: state::ByteRangeLock,
+    ) -> Result<Option<LockConflict>, Status> {
+        let find = |state: &forebay_meta::State| state.locks.conflict_in_file(key(file), identity, &wanted);
         Ok(self.metadata.read_linearizable(find).await.map_err(|_| Status::Delay)?.as_ref().map(to_conflict))
     }
 
@@ -240,10 +249,7 @@ impl SharedLocks {
         range: Range,
         write: bool,
     ) -> Result<Option<LockConflict>, Status> {
-        let requested = lock(lock_owner, range, write);
-        let find_conflict =
-            |state: &forebay_meta::State| state.locks.conflict(key(file), &requested).map(|other| to_conflict(&other));
-        self.metadata.read_linearizable(find_conflict).await.map_err(|_| Status::Delay)
+        self.find_conflict(file, None, lock(lock_owner, range, write)).await
     }
 
     /// Whether no lock conflicts with a range, according to this node's replica.
