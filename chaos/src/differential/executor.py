@@ -228,6 +228,8 @@ class Run:
         seen = probes.observe(step.verb, path, step.user)
         if oracle.may_repeat(seen, step, pending):
             self.counts["repeated listings"] += 1
+            # Linux revalidates a directory that is opened by its name, but not one that is opened as `.`.
+            probes.observe("ls", path, step.user)
             seen = probes.observe(step.verb, path, step.user)
         if any(change.is_raced for change in pending):
             self.counts["facts left open"] += len(seen)

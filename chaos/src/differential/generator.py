@@ -62,8 +62,12 @@ def generate(seed: int) -> Script:
                 author.write_everyday_work(rounds, way)
                 sequences.append(author.finish(len(sequences)))
     for event in EVENTS:
-        author = _Author(Random(f"{seed} {event}"), choose_event_volume(random, event), ANY)
-        author.write_event(event, len(sequences))
+        is_removal = event == "removal"
+        author = _Author(Random(f"{seed} {event}"), choose_event_volume(random, event), "tree" if is_removal else ANY)
+        if is_removal:
+            author.write_removal_in_use()
+        else:
+            author.write_event(event, len(sequences))
         sequences.append(author.finish(len(sequences)))
     return Script(kernel, tuple(sequences))
 
@@ -185,6 +189,21 @@ class _Author:
         self._add(writer, "sh", subject.change(writer).command)
         self._phase += 1
         self._look(2, "new")
+
+    def write_removal_in_use(self) -> None:
+        """Replaces a tree in which a program at the filer has a file open, so that its directories outlast their names.
+
+        The sequence needs its own volume, because a repair of names for another sequence would hide a fault.
+        """
+        self._phase = 2
+        self._add(NOBODY, "age")
+        self._add(self._client("old"), self._random.choice(["stat", "read"]), self._subject.path)
+        self._phase = 3
+        hold = f"exec 3<{self._subject.path}; (sleep 3600 >/dev/null 2>&1 &)"
+        self._add(FILER, "publish", f"{hold}; {self._subject.change(FILER, 'swap').command}; rm -rf old-*")
+        self._phase = 4
+        self._add(NOBODY, "age")
+        self._use_as_newcomer()
 
     def _work(self) -> None:
         """Mutations through the cache, each of which all clients must see at once."""

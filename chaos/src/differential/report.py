@@ -31,7 +31,9 @@ def _describe_failure(kernel: str, failure: Failure) -> str:
     lines = [f"DIFFERENCE in sequence {sequence.number} of volume {sequence.volume.name}, in {place}"]
     if failure.pending:
         lines.append(f"  changes not yet due: {', '.join(f'{age:.1f} s old' for age in failure.pending)}")
-    for difference in failure.differences[:MAX_DIFFERENCES]:
+    # A listing that failed explains the names that are missing.
+    causes_first = sorted(failure.differences, key=lambda each: not each.key.startswith(("listing", "complaint")))
+    for difference in causes_first[:MAX_DIFFERENCES]:
         lines.append(f"  {ascii(difference.key)[1:-1]}")
         lines.append(f"    Forebay: {difference.seen}")
         lines.append(f"    direct:  {difference.allowed[0]}")

@@ -12,7 +12,7 @@ FILER_ROOT = "/mnt"
 # Each volume has two trees. The first is used through Forebay, and the second on a direct mount.
 CACHED, DIRECT = "cached", "direct"
 # What can happen to a whole volume. Such a volume has a single sequence.
-EVENTS = ("read-only", "unexport", "mount")
+EVENTS = ("read-only", "unexport", "mount", "removal")
 
 
 @dataclass(frozen=True)
@@ -77,7 +77,7 @@ def choose_volumes(random: Random, seed: int) -> list[Volume]:
 
 def choose_event_volume(random: Random, event: str) -> Volume:
     """Returns the volume for one of `EVENTS`."""
-    # A write must succeed as soon as the source allows it, so that event needs no short timeout.
-    actimeo = "" if event == "read-only" else str(SHORT_TIMEOUT)
+    # These events must have their effect without the end of a timeout.
+    actimeo = "" if event in ("read-only", "removal") else str(SHORT_TIMEOUT)
     policy = random.choice(["", "read-mostly"])
     return Volume(event, random.choice([1, 3]), random.choice([4, 4, 3]), policy=policy, actimeo=actimeo)

@@ -114,6 +114,8 @@ enum Provenance {
     Overlapped,
     /// A mutation ended without post-operation attributes.
     Incomplete,
+    /// They are from one of two replies whose order is unknown.
+    Unordered,
 }
 
 /// The result of comparing the pre-operation change attributes of mutations with the cached one.
@@ -319,6 +321,12 @@ impl FileState {
         !self.gone && (self.attributes.links > 0 || self.attributes.kind != FileKind::Regular)
     }
 
+    /// Whether these attributes show that the directory has been removed. Linux keeps such a directory, empty, while a
+    /// file below it is open. Some file systems count no links of directories, so only a fall to zero is proof.
+    pub(crate) fn is_removed_in(&self, attributes: &FileAttributes) -> bool {
+        attributes.links == 0 && attributes.kind == FileKind::Directory && self.attributes.links > 0
+    }
+
     /// Whether the attributes are recent enough for `need`, for an operation that begins at `now`. If cached content
     /// was kept across mutations, the age counts from the first of them, except for an OPEN of a directory.
     pub fn is_fresh(&self, policy: &Policy, need: Freshness, now: Instant) -> bool {
@@ -458,7 +466,7 @@ impl FileState {
                 // Further replies with this version are then no conflict, so the entry becomes valid again under load.
                 self.replace_version(attributes, stamp, Version::tentative(nonce), policy);
                 self.attributes = attributes.clone();
-                self.provenance = Provenance::Incomplete;
+                self.provenance = Provenance::Unordered;
             }
             return Observation::Conflict;
         }

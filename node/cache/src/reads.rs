@@ -145,10 +145,11 @@ impl CachedSource {
         dir: &Arc<CachedFile>,
         name: &[u8],
     ) -> Result<(Arc<CachedFile>, u64), SourceError> {
-        self.open_by_name(user, dir, name, StalePolicy::Serve).await
+        self.resolve_to_open(user, dir, name, StalePolicy::Serve).await
     }
 
-    pub(crate) async fn open_by_name(
+    /// As [`CachedSource::lookup_to_open`]. A name that leads to a vanished object is resolved again.
+    pub(crate) async fn resolve_to_open(
         self: &Arc<Self>,
         user: &Credentials,
         dir: &Arc<CachedFile>,

@@ -20,12 +20,14 @@ use forebay_vfs::{
         Renamed, Volume, WriteDone, downcast, downcast_arc,
     },
 };
+use futures_util::TryFutureExt as _;
 
 use super::{CachedFile, CachedSource, SILLY_RENAME_PREFIX};
 use crate::{
     CHUNK, Consistency,
     data::{Opening, StalePolicy},
     file::Needs,
+    stale_if_removed,
 };
 
 type Result<T> = std::result::Result<T, SourceError>;
@@ -107,10 +109,18 @@ impl CachedVolume {
     /// Runs an operation on an object. If the object has vanished, the names that lead to it are repaired first.
     async fn on<T>(&self, file: &CachedFile, operation: impl Future<Output = Result<T>>) -> Result<T> {
         let result = operation.await;
-        if matches!(result, Err(SourceError::Stale)) {
+        if self.repair_if_vanished(file, result.as_ref().err()).await { Err(SourceError::Stale) } else { result }
+    }
+
+    /// Returns whether an operation that ended with `error` has shown the object to be gone.
+    async fn repair_if_vanished(&self, file: &CachedFile, error: Option<&SourceError>) -> bool {
+        // The source may still answer for a directory that was removed.
+        let has_vanished =
+            error == Some(&SourceError::Stale) || file.kind() == FileKind::Directory && file.state().gone;
+        if has_vanished {
             Box::pin(self.0.repair.on_vanished(file.cluster_key())).await;
         }
-        result
+        has_vanished
     }
 
     /// As [`CachedVolume::on`], for an operation that the prefetcher watches.
@@ -381,7 +391,7 @@ impl Volume for CachedVolume {
         name: &[u8],
     ) -> Result<(Arc<dyn Object>, u64)> {
         let dir = downcast_arc(dir)?;
-        let (file, change) = self.on(&dir, self.0.open_by_name(user, &dir, name, StalePolicy::Refuse)).await?;
+        let (file, change) = self.on(&dir, self.0.resolve_to_open(user, &dir, name, StalePolicy::Refuse)).await?;
         Ok((file, change))
     }
 
@@ -457,7 +467,8 @@ impl Volume for CachedVolume {
     ) -> Result<Created> {
         reject_reserved(name)?;
         let dir = downcast_arc(dir)?;
-        let (file, is_new, directory) = self.mutate(&dir, self.0.create(user, &dir, name, exclusive, set)).await?;
+        let creation = self.0.create(user, &dir, name, exclusive, set).map_err(stale_if_removed);
+        let (file, is_new, directory) = self.mutate(&dir, creation).await?;
         Ok(Created { file, is_new, directory })
     }
 
@@ -472,7 +483,8 @@ impl Volume for CachedVolume {
         reject_reserved(name)?;
         let set = SetAttributes { size: None, ..set.clone() };
         let dir = downcast_arc(dir)?;
-        let (file, change) = self.mutate(&dir, self.0.make(user, &dir, name, object, &set)).await?;
+        let (file, change) =
+            self.mutate(&dir, self.0.make(user, &dir, name, object, &set).map_err(stale_if_removed)).await?;
         Ok((file, change))
     }
 
@@ -549,7 +561,10 @@ impl Volume for CachedVolume {
     ) -> Result<bool> {
         let dir = downcast_arc(dir)?;
         let needs = if cookie == 0 { Needs::METADATA | Needs::LISTING } else { Needs::METADATA };
-        self.demand(user, &dir, needs, self.0.read_directory(user, &dir, cookie, limits, want_objects, sink)).await
+        let listing = self.0.read_directory(user, &dir, cookie, limits, want_objects, sink);
+        let listed = self.0.prefetcher.demand(user, &dir, needs, listing).await;
+        self.repair_if_vanished(&dir, listed.as_ref().err()).await;
+        listed
     }
 
     async fn seek(&self, user: &Credentials, from: FileAt<'_>, what: SeekWhat) -> Result<Option<u64>> {

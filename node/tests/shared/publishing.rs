@@ -10,7 +10,7 @@ use std::{
 
 use forebay_cache::CachedVolume;
 use forebay_node::source::{
-    Credentials, SeekWhat, SetAttributes, SourceError,
+    Credentials, NewObject, SeekWhat, SetAttributes, SourceError,
     cached::{CachedOptions, Consistency, Policy},
 };
 use forebay_vfs::volume::{FileAt, NameIn, Object, Volume};
@@ -28,6 +28,12 @@ async fn start(nodes: u64, policy: Policy) -> Cluster {
 
 async fn read_mostly(nodes: u64) -> Cluster {
     start(nodes, Policy::preset(Consistency::Scratch)).await
+}
+
+/// The files expire while their directory is still valid.
+async fn with_expired_files(nodes: u64) -> Cluster {
+    let files = Duration::from_nanos(1);
+    start(nodes, Policy { acregmin: files, acregmax: files, ..Policy::preset(Consistency::Scratch) }).await
 }
 
 /// Returns once the file system's clock has ticked, so that the next change has a new ctime.
@@ -71,17 +77,13 @@ async fn cat(member: &Member, file: &Arc<dyn Object>) -> Result<Vec<u8>, SourceE
 async fn vanished_file_repairs_the_whole_path_on_all_nodes_before_the_reply() {
     for nodes in NODES {
         let cluster = read_mostly(nodes).await;
-        let path = |name: &str| cluster.home.path().join(name);
         put(&cluster, "tools/current/bin/tool", b"old");
         put(&cluster, "tools/next/bin/tool", b"new");
         let mut known = Vec::new();
         for member in cluster.members.values() {
             known.push(walk(member, "tools/current/bin/tool").await.unwrap());
         }
-        next_tick();
-        fs::rename(path("tools/current"), path("tools/old")).unwrap();
-        fs::rename(path("tools/next"), path("tools/current")).unwrap();
-        fs::remove_dir_all(path("tools/old")).unwrap();
+        swap(&cluster, "tools/current", "tools/next");
 
         // A source that still has the file open serves it without names.
         let first = cat(cluster.node(1), &known[0]).await;
@@ -93,13 +95,84 @@ async fn vanished_file_repairs_the_whole_path_on_all_nodes_before_the_reply() {
     }
 }
 
+async fn list(member: &Member, dir: &Arc<dyn Object>) -> Result<Vec<String>, SourceError> {
+    let mut listed = Vec::new();
+    let mut sink = |entry: forebay_vfs::DirectoryEntry<Arc<dyn Object>>| {
+        // The server omits an entry with such an error.
+        if !matches!(entry.file, Some(Err(SourceError::Stale))) {
+            listed.push(String::from_utf8(entry.name.to_vec()).unwrap());
+        }
+        ControlFlow::Continue(())
+    };
+    assert!(volume(member).read_directory(&superuser(), dir, 0, (100, MIB).into(), true, &mut sink).await?);
+    listed.sort();
+    Ok(listed)
+}
+
+/// Replaces the directory `current` with `next`, and removes the old tree.
+fn swap(cluster: &Cluster, current: &str, next: &str) {
+    let path = |name: &str| cluster.home.path().join(name);
+    next_tick();
+    fs::rename(path(current), path("old")).unwrap();
+    fs::rename(path(next), path(current)).unwrap();
+    fs::remove_dir_all(path("old")).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removed_directory_that_the_source_keeps_for_an_open_file_is_stale() {
+    for nodes in NODES {
+        let cluster = read_mostly(nodes).await;
+        let (user, set) = (superuser(), SetAttributes::default());
+        for member in cluster.members.values() {
+            for call in ["lookup", "open", "list", "attributes", "create", "mkdir"] {
+                let current = format!("{call} at {}", member.id.0);
+                put(&cluster, &format!("{current}/library"), b"old");
+                put(&cluster, "next/library", b"new");
+                let _in_use = fs::File::open(cluster.home.path().join(&current).join("library")).unwrap();
+                let (volume, dir) = (volume(member), walk(member, &current).await.unwrap());
+                swap(&cluster, &current, "next");
+
+                let result = match call {
+                    "lookup" => volume.lookup(&user, &dir, b"library").await.map(drop),
+                    "open" => volume.lookup_to_open(&user, &dir, b"library").await.map(drop),
+                    "list" => list(member, &dir).await.map(drop),
+                    "attributes" => volume.attributes_at_source(&user, &dir).await.map(drop),
+                    "create" => volume.create(&user, &dir, b"log", true, &set).await.map(drop),
+                    _ => volume.make(&user, &dir, b"logs", &NewObject::Directory, &set).await.map(drop),
+                };
+                assert_eq!(result, Err(SourceError::Stale), "{current} of {nodes}");
+                for member in cluster.members.values() {
+                    let file = walk(member, &format!("{current}/library")).await.unwrap();
+                    assert_eq!(cat(member, &file).await.unwrap(), b"new", "{current} of {nodes}");
+                }
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cached_listing_of_a_removed_directory_has_the_old_names() {
+    for nodes in NODES {
+        let cluster = with_expired_files(nodes).await;
+        for member in cluster.members.values() {
+            let current = format!("at {}", member.id.0);
+            put(&cluster, &format!("{current}/old"), b"");
+            put(&cluster, "next/new", b"");
+            let dir = walk(member, &current).await.unwrap();
+            assert_eq!(list(member, &dir).await.unwrap(), ["old"]);
+            swap(&cluster, &current, "next");
+
+            assert_eq!(list(member, &dir).await.unwrap(), ["old"], "{current} of {nodes}");
+            let dir = walk(member, &current).await.unwrap();
+            assert_eq!(list(member, &dir).await.unwrap(), ["new"], "{current} of {nodes}");
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn listing_has_the_names_of_files_that_were_replaced() {
-    // The files expire while their directory is still valid.
-    let files = Duration::from_nanos(1);
     for nodes in NODES {
-        let cluster =
-            start(nodes, Policy { acregmin: files, acregmax: files, ..Policy::preset(Consistency::Scratch) }).await;
+        let cluster = with_expired_files(nodes).await;
         let names: Vec<_> = (10..40).map(|number| format!("f{number}")).collect();
         names.iter().for_each(|name| put(&cluster, &format!("d/{name}"), b"old"));
         for replaced in [0, 10] {
@@ -109,18 +182,8 @@ async fn listing_has_the_names_of_files_that_were_replaced() {
                 fs::rename(cluster.home.path().join("d/.temporary"), cluster.home.path().join("d").join(name)).unwrap();
             }
             for member in cluster.members.values() {
-                let (dir, mut listed) = (walk(member, "d").await.unwrap(), Vec::new());
-                let mut sink = |entry: forebay_vfs::DirectoryEntry<Arc<dyn Object>>| {
-                    // The server omits an entry with such an error.
-                    if !matches!(entry.file, Some(Err(SourceError::Stale))) {
-                        listed.push(String::from_utf8(entry.name.to_vec()).unwrap());
-                    }
-                    ControlFlow::Continue(())
-                };
-                let limits = (100, MIB).into();
-                assert!(volume(member).read_directory(&superuser(), &dir, 0, limits, true, &mut sink).await.unwrap());
-                listed.sort();
-                assert_eq!(listed, names, "{:?} of {nodes}", member.id);
+                let dir = walk(member, "d").await.unwrap();
+                assert_eq!(list(member, &dir).await.unwrap(), names, "{:?} of {nodes}", member.id);
             }
         }
     }

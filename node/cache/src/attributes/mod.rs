@@ -244,6 +244,10 @@ impl AttributeCache {
         attributes: &FileAttributes,
         reply_stamp: RequestStamp,
     ) -> bool {
+        if state.is_removed_in(attributes) {
+            self.mark_gone(state);
+            return false;
+        }
         if reply_stamp.origin != file::ReplyOrigin::Unverified {
             self.renew_if_missed(file, state);
         }

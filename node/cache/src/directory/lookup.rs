@@ -206,6 +206,7 @@ impl DirectoryCache {
                 }
                 Ok((file, change))
             }
+            Err(NO_ENTRY) if dir.state().gone => Err(SourceError::Stale),
             Err(NO_ENTRY) => {
                 if let Some(version_id) = current {
                     self.set_name_if(dir, name, None, stamp, version_id);

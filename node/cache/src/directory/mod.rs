@@ -29,6 +29,7 @@ use crate::{
     policy::{Consistency, LookupCache, version_of},
     resolved::{ResolvedEntry, ResolvedPage},
     single_flight::SingleFlight,
+    stale_if_removed,
 };
 
 /// The minimum size of a READDIR to the source. Smaller client calls are served from the resulting page.
@@ -121,11 +122,12 @@ impl DirectoryCache {
         // Entries beyond what fits in the reply would be resolved in vain.
         let likely = (bytes / ENTRY_BYTES).max(REVALIDATE_MAX);
         let (mut cookie, mut taken) = (cookie, 0);
-        let mut has_vanished = false;
+        let (mut has_vanished, mut outdated) = (false, None);
         let mut waits =
             if is_shareable && self.context.policy().consistency != Consistency::Strict { WAITS_MAX } else { 0 };
         loop {
-            let cached = if is_shareable { self.part_now(dir, cookie, likely.min(max - taken).max(1)) } else { None };
+            let mut cached =
+                if is_shareable { self.part_now(dir, cookie, likely.min(max - taken).max(1)) } else { None };
             let invalid = match &cached {
                 Some((resolved, _)) if want_files => self.invalid_entries(resolved),
                 _ => InvalidEntries::default(),
@@ -136,7 +138,9 @@ impl DirectoryCache {
                     || (invalid.targets.len() <= REVALIDATE_MAX || self.is_relisted(resolved))
                         && !self.is_worth_relisting(resolved, &invalid)
             };
-            let cached = cached.filter(|(resolved, _)| !has_vanished && is_cheap(resolved));
+            if let Some((resolved, _)) = cached.take_if(|(resolved, _)| has_vanished || !is_cheap(resolved)) {
+                outdated = Some(resolved);
+            }
             let was_cached = cached.is_some();
             let (needs_request, mut leader) = (if was_cached { !invalid.targets.is_empty() } else { taken == 0 }, None);
             if needs_request && waits > 0 {
@@ -156,7 +160,18 @@ impl DirectoryCache {
                 }
                 // One page from the source is enough for one call.
                 None if taken > 0 => return Ok(false),
-                None => self.fetch_page(&for_client(user), dir, (cookie, bytes), is_shareable, want_files).await?,
+                None => {
+                    match self.fetch_page(&for_client(user), dir, (cookie, bytes), is_shareable, want_files).await {
+                        // Linux does not retry a listing, and the directory's attribute timeout still allows the old names.
+                        Err(SourceError::Stale) if let Some(page) = outdated => {
+                            let validity = EntryValidity::Unchecked { is_fresh: false, fresh: &FreshAttributes::new() };
+                            let passed =
+                                page.entries().try_for_each(|entry| sink(self.entry(entry, want_files, validity)));
+                            return Ok(passed.is_continue() && page.rest().is_none() && page.page.eof);
+                        }
+                        fetched => fetched?,
+                    }
+                }
             };
             let fresh = if was_cached {
                 self.fetch_attributes(&for_client(user), &invalid.targets).await
@@ -338,7 +353,7 @@ impl DirectoryCache {
             true => ownership.list_at_source(ctx, &id, (cookie, verifier), bytes).await,
             false => self.context.remote.read_directory(ctx, &id, cookie, verifier, bytes).await,
         };
-        let mut page = page.map_err(|error| self.attributes.mark_if_stale(dir, error))?;
+        let mut page = page.map_err(|error| self.attributes.mark_if_stale(dir, stale_if_removed(error)))?;
         if page.fresh {
             self.retry_entries(ctx, dir, &mut page).await;
         }
