@@ -26,7 +26,7 @@ use parking_lot::{Mutex, MutexGuard};
 pub use self::access::{CoarseTime, digest};
 pub use self::request::{ReplyOrigin, RequestStamp};
 use self::{access::AccessEntries, marks::Marks, request::ShortAge};
-pub(crate) use self::{marks::Needs, names::Found, prefetched::ChunkOrigin};
+pub(crate) use self::{marks::Needs, names::Found, prefetched::ChunkOrigin, removal::Retained};
 use super::{
     churn::Churn,
     dentries::DentryCache,
@@ -41,6 +41,7 @@ mod access;
 mod marks;
 mod names;
 mod prefetched;
+mod removal;
 mod request;
 
 /// A cached object of a remote source. There can be millions, so rare and short-lived state is boxed.
@@ -204,6 +205,8 @@ pub struct ColdState {
     pub(crate) has_default_acl: Option<(CoarseTime, bool)>,
     /// The file has changed since this state was allocated, and within its current attribute timeout.
     has_changed: bool,
+    /// The number of [`Retained`] pins.
+    retainers: u32,
     /// The dentries of a directory.
     dentries: Option<DentryCache>,
 }
@@ -314,17 +317,6 @@ impl FileState {
     /// The version ID under which the current data or names are cached.
     pub fn version_id(&self) -> u64 {
         self.version.number()
-    }
-
-    /// Whether the object still has a link, as far as is known. A removed file continues to exist while it is open.
-    pub fn has_names(&self) -> bool {
-        !self.gone && (self.attributes.links > 0 || self.attributes.kind != FileKind::Regular)
-    }
-
-    /// Whether these attributes show that the directory has been removed. Linux keeps such a directory, empty, while a
-    /// file below it is open. Some file systems count no links of directories, so only a fall to zero is proof.
-    pub(crate) fn is_removed_in(&self, attributes: &FileAttributes) -> bool {
-        attributes.links == 0 && attributes.kind == FileKind::Directory && self.attributes.links > 0
     }
 
     /// Whether the attributes are recent enough for `need`, for an operation that begins at `now`. If cached content

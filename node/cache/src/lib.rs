@@ -243,11 +243,6 @@ fn speculative(user: &Credentials) -> RequestContext {
 
 const NO_ENTRY: SourceError = SourceError::Errno(libc::ENOENT);
 
-/// The error of a call that lists a directory or adds a name to it. ENOENT then means that the directory was removed.
-fn stale_if_removed(error: SourceError) -> SourceError {
-    if error == NO_ENTRY { SourceError::Stale } else { error }
-}
-
 /// The wall-clock time, in nanoseconds since 1970.
 fn wall_clock() -> i128 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

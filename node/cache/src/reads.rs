@@ -8,7 +8,7 @@ use forebay_vfs::{
     volume::{EntrySink, ListLimits},
 };
 
-use crate::{CachedFile, CachedOptions, CachedSource, Policy, data::StalePolicy};
+use crate::{CachedFile, CachedOptions, CachedSource, Policy, data::StalePolicy, directory::CachedName};
 
 impl CachedSource {
     pub fn policy(&self) -> Policy {
@@ -180,6 +180,25 @@ impl CachedSource {
         // The directory may be one that a release has replaced and is now emptying.
         self.repair.on_vanished(vanished.cluster_key()).await;
         found
+    }
+
+    /// Repairs the names that lead to an object that no longer exists.
+    pub(crate) async fn on_vanished(self: &Arc<Self>, user: &Credentials, vanished: &CachedFile) {
+        if !self.is_replaced(user, vanished).await {
+            self.repair.on_vanished(vanished.cluster_key()).await;
+        }
+    }
+
+    /// Whether the name under which a file was listed leads to another one. The path to its directory is then intact, and
+    /// all nodes have learnt of that directory's new version. After an `rsync`, this saves a repair for each file.
+    async fn is_replaced(self: &Arc<Self>, user: &Credentials, vanished: &CachedFile) -> bool {
+        let Some((page, index)) = vanished.state().listed() else { return false };
+        let Some(dir) = self.attributes.table.peek(page.dir.into()) else { return false };
+        let found = match self.directories.cached_name(&dir, page.name(index)) {
+            CachedName::Positive(file) if file.key() != vanished.key() => Ok(file),
+            _ => self.directories.lookup_at_source(user, &dir, page.name(index), Instant::now()).await,
+        };
+        found.is_ok_and(|file| file.key() != vanished.key())
     }
 
     /// As [`CachedSource::lookup_to_open`], if that needs neither a request nor a wait.

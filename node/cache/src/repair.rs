@@ -16,6 +16,7 @@ use std::{
 
 use forebay_coherence::Expiry;
 use forebay_meta::state::FileKey;
+use forebay_vfs::FileKind;
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 
@@ -71,8 +72,9 @@ impl Repair {
         let mut linked_at = None;
         if let Some(file) = self.attributes.table.peek(key.to_u128()) {
             let state = file.state();
-            if state.is_mutated() {
-                // It was removed through the cache, which has updated the names.
+            // It was removed through the cache, which has updated the names. The mutations in a directory leave the same
+            // traces as its removal.
+            if state.is_mutated() && file.kind() != FileKind::Directory {
                 return;
             }
             linked_at = state.asked.filter(|_| state.attributes.links > 0);

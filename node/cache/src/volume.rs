@@ -20,14 +20,12 @@ use forebay_vfs::{
         Renamed, Volume, WriteDone, downcast, downcast_arc,
     },
 };
-use futures_util::TryFutureExt as _;
 
 use super::{CachedFile, CachedSource, SILLY_RENAME_PREFIX};
 use crate::{
-    CHUNK, Consistency,
+    CHUNK, Consistency, NO_ENTRY,
     data::{Opening, StalePolicy},
-    file::Needs,
-    stale_if_removed,
+    file::{Needs, Retained},
 };
 
 type Result<T> = std::result::Result<T, SourceError>;
@@ -107,18 +105,23 @@ impl CachedVolume {
     }
 
     /// Runs an operation on an object. If the object has vanished, the names that lead to it are repaired first.
-    async fn on<T>(&self, file: &CachedFile, operation: impl Future<Output = Result<T>>) -> Result<T> {
+    async fn on<T>(
+        &self,
+        user: &Credentials,
+        file: &CachedFile,
+        operation: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
         let result = operation.await;
-        if self.repair_if_vanished(file, result.as_ref().err()).await { Err(SourceError::Stale) } else { result }
+        if self.repair_if_vanished(user, file, result.as_ref().err()).await { Err(SourceError::Stale) } else { result }
     }
 
     /// Returns whether an operation that ended with `error` has shown the object to be gone.
-    async fn repair_if_vanished(&self, file: &CachedFile, error: Option<&SourceError>) -> bool {
+    async fn repair_if_vanished(&self, user: &Credentials, file: &CachedFile, error: Option<&SourceError>) -> bool {
         // The source may still answer for a directory that was removed.
         let has_vanished =
             error == Some(&SourceError::Stale) || file.kind() == FileKind::Directory && file.state().gone;
         if has_vanished {
-            Box::pin(self.0.repair.on_vanished(file.cluster_key())).await;
+            Box::pin(self.0.on_vanished(user, file)).await;
         }
         has_vanished
     }
@@ -131,12 +134,24 @@ impl CachedVolume {
         needs: Needs,
         operation: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        self.on(file, self.0.prefetcher.demand(user, file, needs, operation)).await
+        self.on(user, file, self.0.prefetcher.demand(user, file, needs, operation)).await
     }
 
     /// As [`CachedVolume::on`], for a mutation, which must be visible under every filehandle before it is acknowledged.
-    async fn mutate<T>(&self, file: &CachedFile, mutation: impl Future<Output = Result<T>>) -> Result<T> {
-        let result = mutation.await;
+    async fn mutate<T>(
+        &self,
+        user: &Credentials,
+        file: &CachedFile,
+        mutation: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        let mut result = mutation.await;
+        // ENOENT may be about the directory itself, if the source still has it after its removal.
+        if matches!(result, Err(NO_ENTRY)) && file.kind() == FileKind::Directory {
+            let _ = Box::pin(self.0.attributes.attributes_at_source(user, file)).await;
+            if file.state().gone {
+                result = Err(SourceError::Stale);
+            }
+        }
         if matches!(result, Err(SourceError::Stale)) {
             Box::pin(self.0.repair.on_mutation_of_vanished(file.cluster_key())).await;
         }
@@ -145,10 +160,15 @@ impl CachedVolume {
     }
 
     /// Runs the revalidation for an open by filehandle. The client has come by a name, so a file without one has vanished.
-    async fn on_open(&self, file: &CachedFile, revalidation: impl Future<Output = Result<()>>) -> Result<()> {
-        self.on(file, revalidation).await?;
+    async fn on_open(
+        &self,
+        user: &Credentials,
+        file: &CachedFile,
+        revalidation: impl Future<Output = Result<()>>,
+    ) -> Result<()> {
+        self.on(user, file, revalidation).await?;
         if !file.state().has_names() {
-            Box::pin(self.0.repair.on_vanished(file.cluster_key())).await;
+            Box::pin(self.0.on_vanished(user, file)).await;
         }
         Ok(())
     }
@@ -162,11 +182,11 @@ impl CachedVolume {
         mutation: impl Fn() -> F,
     ) -> Result<T> {
         let dir = downcast_arc(entry.directory)?;
-        match self.mutate(&dir, mutation()).await {
+        match self.mutate(user, &dir, mutation()).await {
             Err(SourceError::Errno(libc::ENOTEMPTY | libc::EEXIST))
                 if self.0.remove_hidden(user, &dir, entry.name).await == Ok(true) =>
             {
-                self.mutate(&dir, mutation()).await
+                self.mutate(user, &dir, mutation()).await
             }
             result => result,
         }
@@ -178,7 +198,7 @@ impl CachedVolume {
         let dir = downcast_arc(entry.directory)?;
         let found = match self.0.lookup_now(user, &dir, entry.name) {
             Some(found) => found,
-            None => self.on(&dir, self.0.lookup(user, &dir, entry.name)).await,
+            None => self.on(user, &dir, self.0.lookup(user, &dir, entry.name)).await,
         };
         let file = match found {
             Ok(file) if file.kind() == FileKind::Regular => file,
@@ -228,7 +248,10 @@ impl Volume for CachedVolume {
         let resolved = self.0.resolve(user, fsid, handle).await;
         if matches!(resolved, Err(SourceError::Stale)) {
             let key = self.0.attributes.key_of(&ObjectId { fsid, handle: *handle });
-            self.0.repair.on_vanished(FileKey::of_digest(key)).await;
+            match self.0.attributes.table.peek(key) {
+                Some(file) => self.0.on_vanished(user, &file).await,
+                None => self.0.repair.on_vanished(FileKey::of_digest(key)).await,
+            }
         }
         Ok(resolved?)
     }
@@ -278,7 +301,7 @@ impl Volume for CachedVolume {
 
     async fn attributes_at_source(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<FileAttributes> {
         let file = downcast(&**object)?;
-        self.on(file, self.0.attributes.attributes_at_source(user, file)).await
+        self.on(user, file, self.0.attributes.attributes_at_source(user, file)).await
     }
 
     fn take_out_of_band_change(&self, object: &dyn Object) -> bool {
@@ -291,7 +314,7 @@ impl Volume for CachedVolume {
 
     async fn space(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<SpaceAttributes> {
         let file = downcast(&**object)?;
-        self.on(file, self.0.space(user, file)).await
+        self.on(user, file, self.0.space(user, file)).await
     }
 
     fn access_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<AccessMask>> {
@@ -315,7 +338,7 @@ impl Volume for CachedVolume {
         let file = downcast_arc(object)?;
         match self.access(user, object).await? {
             mask if mask.write => Ok(mask),
-            _ => self.on(&file, self.0.attributes.access_at_source(user, &file)).await,
+            _ => self.on(user, &file, self.0.attributes.access_at_source(user, &file)).await,
         }
     }
 
@@ -349,7 +372,9 @@ impl Volume for CachedVolume {
     async fn lookup(&self, user: &Credentials, dir: &Arc<dyn Object>, name: &[u8]) -> Result<Arc<dyn Object>> {
         let dir = downcast_arc(dir)?;
         let lookup = self.0.lookup(user, &dir, name);
-        Ok(self.on(&dir, self.0.prefetcher.demand_name(user, (&dir, name), Needs::NONE, lookup, |file| file)).await?)
+        Ok(self
+            .on(user, &dir, self.0.prefetcher.demand_name(user, (&dir, name), Needs::NONE, lookup, |file| file))
+            .await?)
     }
 
     fn lookup_to_open_now(
@@ -373,15 +398,19 @@ impl Volume for CachedVolume {
         let dir = downcast_arc(dir)?;
         let lookup = self.0.lookup_to_open(user, &dir, name);
         let (file, change) = self
-            .on(&dir, self.0.prefetcher.demand_name(user, (&dir, name), Needs::OPEN, lookup, |(file, _)| file))
+            .on(user, &dir, self.0.prefetcher.demand_name(user, (&dir, name), Needs::OPEN, lookup, |(file, _)| file))
             .await?;
         Ok((file, change))
     }
 
     async fn refresh_to_open(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<()> {
         let file = downcast_arc(object)?;
-        self.on_open(&file, self.0.prefetcher.demand(user, &file, Needs::OPEN, self.0.refresh_to_open(user, &file)))
-            .await
+        self.on_open(
+            user,
+            &file,
+            self.0.prefetcher.demand(user, &file, Needs::OPEN, self.0.refresh_to_open(user, &file)),
+        )
+        .await
     }
 
     async fn lookup_to_write(
@@ -391,13 +420,14 @@ impl Volume for CachedVolume {
         name: &[u8],
     ) -> Result<(Arc<dyn Object>, u64)> {
         let dir = downcast_arc(dir)?;
-        let (file, change) = self.on(&dir, self.0.resolve_to_open(user, &dir, name, StalePolicy::Refuse)).await?;
+        let (file, change) = self.on(user, &dir, self.0.resolve_to_open(user, &dir, name, StalePolicy::Refuse)).await?;
         Ok((file, change))
     }
 
     async fn refresh_to_write(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<()> {
         let file = downcast_arc(object)?;
-        self.on_open(&file, self.0.data.revalidate_for_open(user, &file, StalePolicy::Refuse, Instant::now())).await
+        self.on_open(user, &file, self.0.data.revalidate_for_open(user, &file, StalePolicy::Refuse, Instant::now()))
+            .await
     }
 
     async fn revalidate_for_stateless_open(&self, user: &Credentials, file: &Arc<dyn Object>) -> Result<()> {
@@ -407,12 +437,13 @@ impl Volume for CachedVolume {
         }
         let file = downcast_arc(file)?;
         let revalidation = self.0.data.revalidate_attributes_for_open(user, &file, Opening::Possible, Instant::now());
-        self.on_open(&file, self.0.prefetcher.demand(user, &file, Needs::ATTRIBUTES | Needs::FRESH, revalidation)).await
+        self.on_open(user, &file, self.0.prefetcher.demand(user, &file, Needs::ATTRIBUTES | Needs::FRESH, revalidation))
+            .await
     }
 
     async fn parent(&self, user: &Credentials, dir: &Arc<dyn Object>) -> Result<Option<Arc<dyn Object>>> {
         let dir = downcast(&**dir)?;
-        Ok(self.on(dir, self.0.parent(user, dir)).await?.map(|dir| dir as _))
+        Ok(self.on(user, dir, self.0.parent(user, dir)).await?.map(|dir| dir as _))
     }
 
     fn read_now(&self, file: &dyn Object, offset: u64, count: usize) -> Option<Result<(Bytes, bool)>> {
@@ -439,7 +470,7 @@ impl Volume for CachedVolume {
         stable: bool,
     ) -> Result<WriteDone> {
         let file = downcast_arc(file)?;
-        self.mutate(&file, self.0.write(user, &file, offset, data, stable)).await
+        self.mutate(user, &file, self.0.write(user, &file, offset, data, stable)).await
     }
 
     async fn commit(&self, user: &Credentials, file: &Arc<dyn Object>) -> Result<u64> {
@@ -454,7 +485,7 @@ impl Volume for CachedVolume {
         _by_open: bool,
     ) -> Result<()> {
         let file = downcast(&**object)?;
-        self.mutate(file, self.0.set_attributes(user, file, set)).await
+        self.mutate(user, file, self.0.set_attributes(user, file, set)).await
     }
 
     async fn create(
@@ -467,8 +498,8 @@ impl Volume for CachedVolume {
     ) -> Result<Created> {
         reject_reserved(name)?;
         let dir = downcast_arc(dir)?;
-        let creation = self.0.create(user, &dir, name, exclusive, set).map_err(stale_if_removed);
-        let (file, is_new, directory) = self.mutate(&dir, creation).await?;
+        let (file, is_new, directory) =
+            self.mutate(user, &dir, self.0.create(user, &dir, name, exclusive, set)).await?;
         Ok(Created { file, is_new, directory })
     }
 
@@ -483,8 +514,7 @@ impl Volume for CachedVolume {
         reject_reserved(name)?;
         let set = SetAttributes { size: None, ..set.clone() };
         let dir = downcast_arc(dir)?;
-        let (file, change) =
-            self.mutate(&dir, self.0.make(user, &dir, name, object, &set).map_err(stale_if_removed)).await?;
+        let (file, change) = self.mutate(user, &dir, self.0.make(user, &dir, name, object, &set)).await?;
         Ok((file, change))
     }
 
@@ -497,7 +527,7 @@ impl Volume for CachedVolume {
     ) -> Result<DirectoryChange> {
         reject_reserved(name)?;
         let (file, dir) = (downcast_arc(object)?, downcast_arc(dir)?);
-        self.mutate(&dir, self.0.link(user, &file, &dir, name)).await
+        self.mutate(user, &dir, self.0.link(user, &file, &dir, name)).await
     }
 
     async fn remove(
@@ -529,7 +559,17 @@ impl Volume for CachedVolume {
     }
 
     async fn keep_open(&self, user: &Credentials, file: &Arc<dyn Object>) -> Option<Box<dyn OpenPin>> {
-        self.0.keep_open(user, downcast(&**file).ok()?).await.ok().flatten()
+        let file: Arc<CachedFile> = downcast_arc(file).ok()?;
+        match self.0.keep_open(user, &file).await {
+            Err(SourceError::Stale) => {
+                let pin = Retained::new(file.clone());
+                // The caller pins files one after another, and need not wait for the repair.
+                let (source, user) = (self.0.clone(), user.clone());
+                tokio::spawn(async move { source.on_vanished(&user, &file).await });
+                Some(Box::new(pin))
+            }
+            pin => pin.ok().flatten(),
+        }
     }
 
     fn tell_access(&self, user: &Credentials, file: &Arc<dyn Object>) {
@@ -547,7 +587,7 @@ impl Volume for CachedVolume {
             self.revalidate_for_stateless_open(user, link).await?;
         }
         let link = downcast(&**link)?;
-        self.on(link, self.0.read_link(user, link)).await
+        self.on(user, link, self.0.read_link(user, link)).await
     }
 
     async fn read_directory(
@@ -563,31 +603,31 @@ impl Volume for CachedVolume {
         let needs = if cookie == 0 { Needs::METADATA | Needs::LISTING } else { Needs::METADATA };
         let listing = self.0.read_directory(user, &dir, cookie, limits, want_objects, sink);
         let listed = self.0.prefetcher.demand(user, &dir, needs, listing).await;
-        self.repair_if_vanished(&dir, listed.as_ref().err()).await;
+        self.repair_if_vanished(user, &dir, listed.as_ref().err()).await;
         listed
     }
 
     async fn seek(&self, user: &Credentials, from: FileAt<'_>, what: SeekWhat) -> Result<Option<u64>> {
         let file = downcast_arc(from.file)?;
-        self.on(&file, self.0.seek(user, &file, from.offset, what)).await
+        self.on(user, &file, self.0.seek(user, &file, from.offset, what)).await
     }
 
     async fn allocate(&self, user: &Credentials, from: FileAt<'_>, length: u64, punch: bool) -> Result<()> {
         let file = downcast(&**from.file)?;
-        self.mutate(file, self.0.allocate(user, file, from.offset, length, punch)).await
+        self.mutate(user, file, self.0.allocate(user, file, from.offset, length, punch)).await
     }
 
     async fn copy(&self, user: &Credentials, from: FileAt<'_>, to: FileAt<'_>, length: u64) -> Result<WriteDone> {
         let (source, target) = (downcast_arc(from.file)?, downcast_arc(to.file)?);
         let (count, verifier) =
-            self.mutate(&target, self.0.copy(user, (&source, from.offset), (&target, to.offset), length)).await?;
+            self.mutate(user, &target, self.0.copy(user, (&source, from.offset), (&target, to.offset), length)).await?;
         // An empty copy needs no COMMIT.
         Ok(WriteDone { count, stable: count == 0, verifier })
     }
 
     async fn clone_range(&self, user: &Credentials, from: FileAt<'_>, to: FileAt<'_>, length: u64) -> Result<()> {
         let (source, target) = (downcast_arc(from.file)?, downcast_arc(to.file)?);
-        self.mutate(&target, self.0.clone_range(user, (&source, from.offset), (&target, to.offset), length)).await
+        self.mutate(user, &target, self.0.clone_range(user, (&source, from.offset), (&target, to.offset), length)).await
     }
 
     fn acl_model(&self) -> Option<AclModel> {
@@ -600,17 +640,17 @@ impl Volume for CachedVolume {
 
     async fn acl(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<Acl> {
         let file = downcast_arc(object)?;
-        self.on(&file, self.0.acl(user, &file)).await
+        self.on(user, &file, self.0.acl(user, &file)).await
     }
 
     async fn acl_at_source(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<Acl> {
         let file = downcast_arc(object)?;
-        self.on(&file, self.0.acl_at_source(user, &file)).await
+        self.on(user, &file, self.0.acl_at_source(user, &file)).await
     }
 
     async fn set_acl(&self, user: &Credentials, object: &Arc<dyn Object>, acl: &Acl) -> Result<()> {
         let file = downcast(&**object)?;
-        self.mutate(file, self.0.set_acl(user, file, acl)).await
+        self.mutate(user, file, self.0.set_acl(user, file, acl)).await
     }
 
     async fn referral(&self, user: &Credentials, dir: &Arc<dyn Object>, name: &[u8]) -> Result<Referral> {
@@ -647,12 +687,12 @@ impl Volume for CachedVolume {
 
     async fn xattr_get(&self, user: &Credentials, object: &Arc<dyn Object>, name: &[u8]) -> Result<Bytes> {
         let file = downcast(&**object)?;
-        self.on(file, self.0.xattr_get(user, file, name)).await
+        self.on(user, file, self.0.xattr_get(user, file, name)).await
     }
 
     async fn xattr_list(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<Vec<Bytes>> {
         let file = downcast(&**object)?;
-        self.on(file, self.0.xattr_list(user, file)).await
+        self.on(user, file, self.0.xattr_list(user, file)).await
     }
 
     async fn xattr_set(
@@ -664,11 +704,11 @@ impl Volume for CachedVolume {
         how: XattrSet,
     ) -> Result<DirectoryChange> {
         let file = downcast(&**object)?;
-        self.mutate(file, self.0.xattr_set(user, file, name, value, how)).await
+        self.mutate(user, file, self.0.xattr_set(user, file, name, value, how)).await
     }
 
     async fn xattr_remove(&self, user: &Credentials, object: &Arc<dyn Object>, name: &[u8]) -> Result<DirectoryChange> {
         let file = downcast(&**object)?;
-        self.mutate(file, self.0.xattr_remove(user, file, name)).await
+        self.mutate(user, file, self.0.xattr_remove(user, file, name)).await
     }
 }

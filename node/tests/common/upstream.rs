@@ -18,7 +18,8 @@ use forebay_node::source::{
     local::{LocalFile, LocalSource},
     remote::{
         AttributeSource, Committed, CreateResult, Data, DataRead, DirectoryChange, Health, LookupOptions, LookupResult,
-        LookupTarget, ObjectInfo, Page, PageEntry, Purpose, RemoteSource, RequestContext, SourceLoad, WccData, Written,
+        LookupTarget, ObjectInfo, OpenPin, Page, PageEntry, Purpose, RemoteSource, RequestContext, SourceLoad, WccData,
+        Written,
     },
 };
 
@@ -58,6 +59,8 @@ pub struct Upstream {
     pub long_handles: bool,
     /// Lookups ignore case. All names in the directory must be lower case.
     pub ignores_case: AtomicBool,
+    /// A removed object is stale at once, although this process may still have it open.
+    pub forgets_removed: AtomicBool,
     /// The clock never ticks: all objects have the same times and the same change attribute.
     pub stopped_clock: AtomicBool,
     /// Another machine writes these bytes at this offset during the next WRITE, after its pre-operation GETATTR.
@@ -97,6 +100,7 @@ impl Upstream {
             reads_change: AtomicBool::new(false),
             closed: AtomicBool::new(false),
             ignores_case: AtomicBool::new(false),
+            forgets_removed: AtomicBool::new(false),
             stopped_clock: AtomicBool::new(false),
             concurrent_write: Mutex::default(),
             quota: Mutex::new(Some(u64::MAX)),
@@ -180,6 +184,12 @@ impl Upstream {
     }
 
     fn file(&self, id: &ObjectId) -> Result<Arc<LocalFile>> {
+        let file = self.resolve(id)?;
+        let is_forgotten = self.forgets_removed.load(Ordering::Relaxed) && self.local.attributes(&file)?.links == 0;
+        if is_forgotten { Err(SourceError::Stale) } else { Ok(file) }
+    }
+
+    fn resolve(&self, id: &ObjectId) -> Result<Arc<LocalFile>> {
         if !self.long_handles {
             return self.local.resolve(id.fsid, &id.handle);
         }
@@ -497,6 +507,10 @@ impl RemoteSource for Upstream {
         })?;
         self.delay_reply("readdir").await;
         Ok(Page { directory, verifier: 0, entries, eof, directory_from: AttributeSource::Source, fresh: true })
+    }
+
+    async fn keep_open(&self, _by: &RequestContext, file: &ObjectId) -> Result<Option<Box<dyn OpenPin>>> {
+        if self.forgets_removed.load(Ordering::Relaxed) { self.file(file).map(|_| None) } else { Ok(None) }
     }
 
     async fn space(&self, _by: &RequestContext, object: &ObjectId) -> Result<SpaceAttributes> {

@@ -123,8 +123,9 @@ async fn removed_directory_that_the_source_keeps_for_an_open_file_is_stale() {
     for nodes in NODES {
         let cluster = read_mostly(nodes).await;
         let (user, set) = (superuser(), SetAttributes::default());
+        put(&cluster, "file", b"");
         for member in cluster.members.values() {
-            for call in ["lookup", "open", "list", "attributes", "create", "mkdir"] {
+            for call in ["lookup", "open", "list", "attributes", "create", "mkdir", "link"] {
                 let current = format!("{call} at {}", member.id.0);
                 put(&cluster, &format!("{current}/library"), b"old");
                 put(&cluster, "next/library", b"new");
@@ -138,6 +139,7 @@ async fn removed_directory_that_the_source_keeps_for_an_open_file_is_stale() {
                     "list" => list(member, &dir).await.map(drop),
                     "attributes" => volume.attributes_at_source(&user, &dir).await.map(drop),
                     "create" => volume.create(&user, &dir, b"log", true, &set).await.map(drop),
+                    "link" => volume.link(&user, &walk(member, "file").await.unwrap(), &dir, b"link").await.map(drop),
                     _ => volume.make(&user, &dir, b"logs", &NewObject::Directory, &set).await.map(drop),
                 };
                 assert_eq!(result, Err(SourceError::Stale), "{current} of {nodes}");
@@ -146,6 +148,83 @@ async fn removed_directory_that_the_source_keeps_for_an_open_file_is_stale() {
                     assert_eq!(cat(member, &file).await.unwrap(), b"new", "{current} of {nodes}");
                 }
             }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn vanished_directory_repairs_the_path_although_a_client_has_mutated_it() {
+    for nodes in NODES {
+        let cluster = read_mostly(nodes).await;
+        cluster.upstream.forgets_removed.store(true, Ordering::Relaxed);
+        for member in cluster.members.values() {
+            let (current, set) = (format!("at {}", member.id.0), SetAttributes::default());
+            put(&cluster, &format!("{current}/bin/tool"), b"old");
+            put(&cluster, "next/bin/tool", b"new");
+            let (volume, dir) = (volume(member), walk(member, &format!("{current}/bin")).await.unwrap());
+            let refused = volume.make(&superuser(), &dir, b"tool", &NewObject::Directory, &set).await;
+            assert_eq!(refused.map(drop), Err(SourceError::Errno(libc::EEXIST)));
+            swap(&cluster, &current, "next");
+
+            assert_eq!(volume.attributes(&superuser(), &dir).await, Err(SourceError::Stale));
+            let file = walk(member, &format!("{current}/bin/tool")).await.unwrap();
+            assert_eq!(cat(member, &file).await.unwrap(), b"new", "{current} of {nodes}");
+        }
+    }
+}
+
+/// Replaces a file as `rsync` does.
+fn replace(cluster: &Cluster, path: &str, content: &[u8]) {
+    next_tick();
+    put(cluster, ".temporary", content);
+    fs::rename(cluster.home.path().join(".temporary"), cluster.home.path().join(path)).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn file_that_was_opened_after_its_removal_stays_readable_until_it_is_closed() {
+    for nodes in NODES {
+        let cluster = read_mostly(nodes).await;
+        cluster.upstream.forgets_removed.store(true, Ordering::Relaxed);
+        for member in cluster.members.values() {
+            let (name, volume, user) = (format!("at {}", member.id.0), volume(member), superuser());
+            put(&cluster, &name, b"old");
+            let file = walk(member, &name).await.unwrap();
+            cat(member, &file).await.unwrap();
+            replace(&cluster, &name, b"new");
+
+            volume.refresh_to_open(&user, &file).await.unwrap();
+            let pin = volume.keep_open(&user, &file).await.unwrap();
+            cluster.members.values().for_each(|member| member.cached.expire_metadata());
+            assert_eq!(volume.attributes_at_source(&user, &file).await, Err(SourceError::Stale));
+            assert!(volume.resolve_now(file.fsid(), &file.id().handle).is_some());
+            assert_eq!(volume.attributes(&user, &file).await.unwrap().size, 3);
+            assert_eq!(volume.read(&user, &file, 0, 3).await.unwrap().0, "old", "{name} of {nodes}");
+            assert_eq!(cat(member, &walk(member, &name).await.unwrap()).await.unwrap(), b"new");
+            drop(pin);
+            assert_eq!(volume.read(&user, &file, 0, 3).await, Err(SourceError::Stale));
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replaced_file_does_not_expire_other_directories() {
+    for nodes in NODES {
+        let cluster = read_mostly(nodes).await;
+        cluster.upstream.forgets_removed.store(true, Ordering::Relaxed);
+        put(&cluster, "tools/tool", b"old");
+        put(&cluster, "assets/wood", b"");
+        let member = cluster.node(1);
+        let (tools, assets) = (walk(member, "tools").await.unwrap(), walk(member, "assets").await.unwrap());
+        list(member, &tools).await.unwrap();
+        volume(member).attributes(&superuser(), &assets).await.unwrap();
+        let file = walk(member, "tools/tool").await.unwrap();
+        walk(cluster.node(nodes), "tools/tool").await.unwrap();
+        replace(&cluster, "tools/tool", b"new");
+
+        assert_eq!(cat(member, &file).await, Err(SourceError::Stale));
+        assert!(volume(member).attributes_now(&*assets).is_some(), "of {nodes}");
+        for member in cluster.members.values() {
+            assert_ne!(walk(member, "tools/tool").await.unwrap().id(), file.id(), "{:?} of {nodes}", member.id);
         }
     }
 }
@@ -165,6 +244,14 @@ async fn cached_listing_of_a_removed_directory_has_the_old_names() {
             assert_eq!(list(member, &dir).await.unwrap(), ["old"], "{current} of {nodes}");
             let dir = walk(member, &current).await.unwrap();
             assert_eq!(list(member, &dir).await.unwrap(), ["new"], "{current} of {nodes}");
+
+            // A listing that needs a second call would end early.
+            put(&cluster, "next/newer", b"");
+            swap(&cluster, &current, "next");
+            let mut is_full = |_| ControlFlow::Break(());
+            let listed =
+                volume(member).read_directory(&superuser(), &dir, 0, (100, MIB).into(), true, &mut is_full).await;
+            assert_eq!(listed, Err(SourceError::Stale), "{current} of {nodes}");
         }
     }
 }
@@ -176,11 +263,7 @@ async fn listing_has_the_names_of_files_that_were_replaced() {
         let names: Vec<_> = (10..40).map(|number| format!("f{number}")).collect();
         names.iter().for_each(|name| put(&cluster, &format!("d/{name}"), b"old"));
         for replaced in [0, 10] {
-            next_tick();
-            for name in &names[..replaced] {
-                put(&cluster, "d/.temporary", b"new");
-                fs::rename(cluster.home.path().join("d/.temporary"), cluster.home.path().join("d").join(name)).unwrap();
-            }
+            names[..replaced].iter().for_each(|name| replace(&cluster, &format!("d/{name}"), b"new"));
             for member in cluster.members.values() {
                 let dir = walk(member, "d").await.unwrap();
                 assert_eq!(list(member, &dir).await.unwrap(), names, "{:?} of {nodes}", member.id);

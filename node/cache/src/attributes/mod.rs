@@ -137,6 +137,7 @@ impl AttributeCache {
     /// Whether a cache entry may be served to an operation that begins at `now`.
     pub(crate) fn is_valid(&self, file: &CachedFile, state: &file::FileState, need: Freshness, now: Instant) -> bool {
         state.is_fresh(&self.context.policy(), need, now) && !self.is_expired(state) && self.is_coherent(file, state)
+            || state.is_retained()
     }
 
     /// Whether the entry is invalid, or has been expired before the end of its timeout.

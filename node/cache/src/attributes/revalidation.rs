@@ -225,7 +225,7 @@ impl AttributeCache {
     }
 
     pub(super) fn mark_gone(&self, state: &mut FileState) {
-        state.gone = true;
+        state.gone = !state.is_retained();
         // Voids the validation of the pages that list the object.
         self.next_mutation_seq();
     }

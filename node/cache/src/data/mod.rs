@@ -238,7 +238,7 @@ impl DataCache {
     /// only if the source was unreachable.
     fn usable_version_id(&self, file: &CachedFile, validated: &Validated) -> Option<u64> {
         let state = file.state();
-        if validated.is_stable && state.version == Version::stable(&validated.attributes) {
+        if validated.is_stable && state.version == Version::stable(&validated.attributes) || state.is_retained() {
             return Some(state.version_id());
         }
         if state.asked.is_none() || version_of(&state.attributes) != version_of(&validated.attributes) {

@@ -20,6 +20,7 @@ pub(crate) use self::{
     speculation::relisting_cost,
 };
 use crate::{
+    NO_ENTRY,
     attributes::AttributeCache,
     context::Context,
     data::DataCache,
@@ -29,7 +30,6 @@ use crate::{
     policy::{Consistency, LookupCache, version_of},
     resolved::{ResolvedEntry, ResolvedPage},
     single_flight::SingleFlight,
-    stale_if_removed,
 };
 
 /// The minimum size of a READDIR to the source. Smaller client calls are served from the resulting page.
@@ -64,6 +64,8 @@ struct InvalidEntries {
 enum EntryValidity<'a> {
     /// They were validated during this call.
     Validated,
+    /// They must not be used.
+    Invalid,
     /// They must still be checked. If they are invalid, the file owner's reply in `fresh` is used, or the page's own
     /// attributes if `is_fresh`.
     Unchecked { is_fresh: bool, fresh: &'a FreshAttributes },
@@ -162,12 +164,8 @@ impl DirectoryCache {
                 None if taken > 0 => return Ok(false),
                 None => {
                     match self.fetch_page(&for_client(user), dir, (cookie, bytes), is_shareable, want_files).await {
-                        // Linux does not retry a listing, and the directory's attribute timeout still allows the old names.
                         Err(SourceError::Stale) if let Some(page) = outdated => {
-                            let validity = EntryValidity::Unchecked { is_fresh: false, fresh: &FreshAttributes::new() };
-                            let passed =
-                                page.entries().try_for_each(|entry| sink(self.entry(entry, want_files, validity)));
-                            return Ok(passed.is_continue() && page.rest().is_none() && page.page.eof);
+                            return self.list_removed(&page, want_files, sink);
                         }
                         fetched => fetched?,
                     }
@@ -204,6 +202,15 @@ impl DirectoryCache {
                 None => cookie = resolved.page.last,
             }
         }
+    }
+
+    /// Lists the cached names of a directory that has vanished within its attribute timeout, because Linux does not retry
+    /// READDIR. A later call would fail, so this one must reach the end.
+    fn list_removed(&self, page: &ResolvedPage, want_files: bool, sink: EntrySink<'_>) -> Result<bool, SourceError> {
+        let is_complete = page.rest().is_none()
+            && page.page.eof
+            && page.entries().all(|entry| sink(self.entry(entry, want_files, EntryValidity::Invalid)).is_continue());
+        if is_complete { Ok(true) } else { Err(SourceError::Stale) }
     }
 
     /// Caches the rest of a page under the cookie at which the next call or iteration continues.
@@ -353,7 +360,9 @@ impl DirectoryCache {
             true => ownership.list_at_source(ctx, &id, (cookie, verifier), bytes).await,
             false => self.context.remote.read_directory(ctx, &id, cookie, verifier, bytes).await,
         };
-        let mut page = page.map_err(|error| self.attributes.mark_if_stale(dir, stale_if_removed(error)))?;
+        // ENOENT is what Linux returns for a removed directory that it still has.
+        let page = page.map_err(|error| if error == NO_ENTRY { SourceError::Stale } else { error });
+        let mut page = page.map_err(|error| self.attributes.mark_if_stale(dir, error))?;
         if page.fresh {
             self.retry_entries(ctx, dir, &mut page).await;
         }
@@ -459,6 +468,7 @@ impl DirectoryCache {
         let is_valid = !state.gone && !self.attributes.is_expired(&state);
         // Without attributes the name is still listed, and the client requests them separately.
         let attributes = match validity {
+            EntryValidity::Invalid => None,
             EntryValidity::Validated if is_valid => Some(&state.attributes),
             _ if is_valid && self.attributes.is_coherent(file, &state) => Some(&state.attributes),
             EntryValidity::Unchecked { is_fresh, fresh } => {
