@@ -1,4 +1,4 @@
-//! One seed of the differential test. `docs/chaos.md` says how to run more. `FOREBAY_CHAOS_SEED` sets the seed.
+//! One seed of the differential test. `docs/internals/chaos.md` says how to run more. `FOREBAY_CHAOS_SEED` sets the seed.
 
 use std::process::Command;
 

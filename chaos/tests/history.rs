@@ -1,4 +1,4 @@
-//! A short history check. `docs/chaos.md` says how to run longer ones. `FOREBAY_CHAOS_SEED` sets the seed.
+//! A short history check. `docs/internals/chaos.md` says how to run longer ones. `FOREBAY_CHAOS_SEED` sets the seed.
 
 use std::time::Duration;
 

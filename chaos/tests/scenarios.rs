@@ -1,4 +1,4 @@
-//! A selection of scenarios for `make test`, run sequentially in about six minutes. `docs/chaos.md` explains how to run
+//! A selection of scenarios for `make test`, run sequentially in about six minutes. `docs/internals/chaos.md` explains how to run
 //! the others, and for longer. `FOREBAY_CHAOS_SEED` sets the seed (default 1).
 //!
 //! Latency limits are multiplied by four, because these are debug builds on a shared machine.

@@ -1,5 +1,5 @@
 //! The differential test: seeded everyday work on kernel clients, through Forebay and on a direct mount of Linux's
-//! server. `docs/chaos.md` describes it.
+//! server. `docs/internals/chaos.md` describes it.
 //!
 //! The Python files in this directory generate and execute the work, and check its results. This module gives them a filer guest, a
 //! client guest, and the nodes between the two.

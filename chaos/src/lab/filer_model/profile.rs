@@ -1,4 +1,4 @@
-//! What each model imposes. `docs/testing.md` names the origin of each behaviour.
+//! What each model imposes. `docs/internals/testing.md` names the origin of each behaviour.
 
 /// The behaviour of one filer over one protocol version.
 #[derive(Clone, Copy, Debug)]

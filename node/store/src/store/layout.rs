@@ -1,5 +1,5 @@
 //! The on-disk format: superblock, checkpoint, segment header and footer, record header and summary entry. See
-//! `docs/cache-format.md`.
+//! `docs/internals/formats.md`.
 //!
 //! Integers are little endian, and every structure is covered by a hash. Decoding never panics, checks every length
 //! against its bound, and never sizes an allocation by a value from the input.

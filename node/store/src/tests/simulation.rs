@@ -140,7 +140,7 @@ async fn crash(cache: Arc<Cache>, device: &TestDevice, rng: &mut Rng) -> Vec<u8>
     match rng.below(4) {
         0 => flip_bits(&mut image, rng, 40),
         // Overwrite a range of the device. Not after a power cut, when the checkpoint may be too old to reveal a lost
-        // log tail: see docs/cache-format.md.
+        // log tail: see docs/internals/formats.md.
         1 if !power_cut => {
             let start = 2 * BLOCK + rng.below(image.len() as u64 - 65 * BLOCK as u64) as usize;
             let length = rng.below(60) as usize * BLOCK;
