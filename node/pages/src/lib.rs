@@ -1,4 +1,4 @@
-//! Zero-copy sending: passes pages to a socket through a pipe (`docs/decisions/0036-pages-go-to-sockets.md`).
+//! Zero-copy sending: passes pages to a socket through a pipe (`docs/decisions/0036-zero-copy-reads.md`).
 //!
 //! This crate holds the pipes, the frozen memory and the unsafe code for both. It neither encrypts nor waits for a
 //! socket. Whenever the kernel refuses an operation here, an ordinary copy works instead.
