@@ -1,7 +1,8 @@
 //! CloudWatch's PutMetricData request.
 //!
 //! The SDK's CloudWatch crate is avoided because it takes as long to build as the Auto Scaling one (see
-//! `docs/decisions/0021-auto-scaling-lifecycle-hooks.md`). Metrics that cannot be sent are dropped, since newer ones follow a minute later.
+//! `docs/decisions/0021-auto-scaling-lifecycle-hooks.md`). Metrics that cannot be sent are dropped, since newer
+//! ones follow a minute later.
 
 use crate::{metrics::Datum, query_api::escape};
 

@@ -1,4 +1,4 @@
-"""Sequences of steps, and the text in which they are generated, printed and repeated. docs/internals/chaos.md describes it."""
+"""Sequences of steps, and the text in which they are generated, printed and repeated (docs/internals/chaos.md)."""
 
 from dataclasses import dataclass, fields, replace
 from typing import Any
