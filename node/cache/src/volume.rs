@@ -343,9 +343,12 @@ impl Volume for CachedVolume {
     }
 
     fn allows_delegation(&self, object: &dyn Object, is_write: bool) -> bool {
-        // A mutation through another export would not recall it, and a holder opens the file without a revalidation.
+        // A mutation through another filehandle would not recall it, and a holder opens the file without a revalidation.
         let is_servable = |file: &CachedFile| {
-            is_write || file.kind() != FileKind::Regular || self.0.data.is_whole(file, &file.state())
+            let state = file.state();
+            is_write
+                || file.kind() != FileKind::Regular
+                || state.attributes.links <= 1 && self.0.data.is_whole(file, &state)
         };
         !self.0.attributes.horizons.is_overlapping() && downcast(object).is_ok_and(is_servable)
     }

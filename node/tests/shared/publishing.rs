@@ -291,6 +291,19 @@ async fn partly_cached_file_is_opened_at_its_new_version() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn file_with_several_links_gets_no_read_delegation() {
+    let cluster = read_mostly(1).await;
+    put(&cluster, "single", b"text");
+    put(&cluster, "linked", b"text");
+    fs::hard_link(cluster.home.path().join("linked"), cluster.home.path().join("link")).unwrap();
+    for (name, is_allowed) in [("single", true), ("linked", false)] {
+        let file = walk(cluster.node(1), name).await.unwrap();
+        cat(cluster.node(1), &file).await.unwrap();
+        assert_eq!(volume(cluster.node(1)).allows_delegation(&*file, false), is_allowed, "{name}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn seek_does_not_report_the_holes_of_another_version() {
     for nodes in NODES {
         let cluster = read_mostly(nodes).await;
