@@ -161,7 +161,8 @@ class _Author:
             self._phase = 3
             self._add(FILER, "access-change", filer.export(volume, "ro"), 0)
             self._add(self._client("new"), "read", subject.path)
-            self._add(self._client("new"), "refused", f'echo refused >>"./{subject.path}"')
+            # The refusal may come only at the close (docs/consistency.md), whose result the shell's `>>` ignores.
+            self._add(self._client("new"), "refused", f'echo refused | tee -a "./{subject.path}"')
             self._phase = 4
             self._add(FILER, "access-change", filer.export(volume, "rw"), 0)
         elif event == "unexport":

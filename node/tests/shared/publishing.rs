@@ -19,6 +19,7 @@ use crate::cluster::{Cluster, Member, superuser};
 
 const MIB: usize = 1 << 20;
 const NODES: [u64; 2] = [1, 3];
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn start(nodes: u64, policy: Policy) -> Cluster {
     let cluster = Cluster::start(nodes, CachedOptions { policy, readahead: 0, ..CachedOptions::default() }).await;
@@ -170,6 +171,39 @@ async fn vanished_directory_repairs_the_path_although_a_client_has_mutated_it() 
             let file = walk(member, &format!("{current}/bin/tool")).await.unwrap();
             assert_eq!(cat(member, &file).await.unwrap(), b"new", "{current} of {nodes}");
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn silent_node_does_not_block_a_repair_and_gets_it_later() {
+    // No timeout ends during the test.
+    let hour = Duration::from_secs(3_600);
+    let cluster = start(3, Policy { acregmin: hour, acdirmin: hour, ..Policy::preset(Consistency::Scratch) }).await;
+    let (reader, silent) = (cluster.node(1), cluster.node(3));
+    // The silent node is the owner of some of these parents.
+    let trees: Vec<_> = (0..24).map(|number| format!("{number}/current")).collect();
+    trees.iter().for_each(|tree| put(&cluster, &format!("{tree}/old"), b""));
+    let mut known = Vec::new();
+    for tree in &trees {
+        known.push(walk(silent, tree).await.unwrap().id());
+    }
+    let first = walk(reader, &trees[0]).await.unwrap();
+    cluster.net.cut_off(silent.id);
+    for tree in &trees {
+        put(&cluster, "next/new", b"");
+        swap(&cluster, tree, "next");
+    }
+
+    assert_eq!(list(reader, &first).await, Err(SourceError::Stale));
+    assert_eq!(list(reader, &walk(reader, &trees[0]).await.unwrap()).await.unwrap(), ["new"]);
+    cluster.net.heal();
+    for (tree, old) in trees.iter().zip(known) {
+        let repaired = async {
+            while walk(silent, tree).await.unwrap().id() == old {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(HANG_TIMEOUT, repaired).await.unwrap_or_else(|_| panic!("{tree} stays outdated"));
     }
 }
 
