@@ -14,6 +14,14 @@ fn oracle_finds_planted_faults_and_scripts_repeat() -> Result<()> {
     lab::run(Command::new("python3").current_dir(directory).args(["-B", "-m", "unittest"])).map(drop)
 }
 
+/// Sequences that few seeds generate. Each has its own export, so that no other one causes a repair of its names.
+#[test]
+fn files_in_use_survive_their_replacement() -> Result<()> {
+    let report = run(&Work::Script(include_str!("replacements.txt").to_owned()), None, None)?;
+    ensure!(!report.has_differences, "{}", report.text);
+    Ok(())
+}
+
 #[test]
 fn applications_see_what_a_direct_mount_shows() -> Result<()> {
     let seed = std::env::var("FOREBAY_CHAOS_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(1);

@@ -394,6 +394,16 @@ impl Namespace {
         Some(file.map(|file| Node::File(ExportObject { export, fsid: index, file })).map_err(Status::from))
     }
 
+    /// The key of a filehandle's state, also if its object no longer exists.
+    pub(crate) fn state_key(&self, handle: &Bytes) -> Option<crate::state::StateKey> {
+        let (index, handle) = match self.codec.decode(handle).ok()? {
+            Parsed::Inline(index, handle) => (index, handle),
+            Parsed::Table(index, key) => (index, self.table.find(&key).ok()?),
+            Parsed::Pseudo(_) => return None,
+        };
+        Some(crate::state::StateKey::of(index, handle.as_bytes()))
+    }
+
     /// Resolves a filehandle, if the caller may use its export.
     pub async fn resolve(&self, handle: &Bytes, caller: &Caller) -> Result<Node, Status> {
         self.resolve_parsed(self.codec.decode(handle)?, caller).await

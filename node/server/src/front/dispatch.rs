@@ -56,6 +56,7 @@ pub async fn run(cx: &mut Context<'_>, op: Op) -> OpReply {
         _ => None,
     };
     let permit = is_mutation.then(|| admission::permit(cx));
+    let (number, put) = (op.number(), if let Op::PutFh(args) = &op { Some(args.handle.clone()) } else { None });
     let reply = {
         let running = pin!(run_op(cx, op));
         match permit {
@@ -64,6 +65,10 @@ pub async fn run(cx: &mut Context<'_>, op: Op) -> OpReply {
         }
     };
     ops::recalls::check_space(cx, reply.status());
+    // A mutation's STALE may be about the saved filehandle.
+    if reply.status() == Status::Stale && !is_mutation && ops::recalls::recall_vanished(cx, put.as_ref()) {
+        return OpReply::failed(number, Status::Delay);
+    }
     if !updates_cache {
         cx.began = Instant::now();
     }

@@ -302,6 +302,20 @@ pub(super) fn recall_outdated(server: &Arc<Server>, info: &DelegationInfo) {
     recall_changed(server, key);
 }
 
+/// After STALE, recalls the delegations of the current file, or of the one that PUTFH named. Returns `true` if the caller
+/// has one and should get DELAY: while Linux has the delegation, its one retry would not look the name up again.
+pub(crate) fn recall_vanished(cx: &Context<'_>, put: Option<&FileHandle>) -> bool {
+    let (server, current) = (cx.server, cx.file().ok().filter(|_| put.is_none()));
+    let key = put.and_then(|handle| server.namespace.state_key(handle.as_bytes())).or(current.map(ExportObject::key));
+    let Some(key) = key.filter(|_| server.files.has_delegations()) else { return false };
+    let is_readable = current.is_some_and(|node| matches!(node.attributes_now(), Some(Ok(_))));
+    let reason = if is_readable { RecallReason::Changed } else { RecallReason::Removed };
+    let recalled = server.files.of(key).begin_recall(key, None, Need::Change, server.now()).unwrap_or_default();
+    let is_holder = recalled.iter().any(|holder| Some(holder.client) == caller(cx));
+    recalled.into_iter().for_each(|holder| spawn_recall(server, holder, reason));
+    is_holder
+}
+
 /// After EDQUOT or ENOSPC, recalls the caller's write delegations that promise space on the current file system.
 pub(crate) fn check_space(cx: &Context<'_>, status: Status) {
     let (Status::Dquot | Status::NoSpc, Ok(node)) = (status, cx.file()) else { return };
