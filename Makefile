@@ -26,13 +26,14 @@ WITH_ROCKSDB = ROCKSDB_LIB_DIR=$$(CARGO=$(CARGO) meta/rocksdb $(BUILD)/rocksdb $
 RELEASED = $(call WITH_ROCKSDB,2);
 # Clippy runs while the tests are built, because a separate run would compile everything twice.
 TESTED = $(call WITH_ROCKSDB,0) RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings__CLIPPY_HACKERY__;
-RUNNER := --config 'target."cfg(all())".runner=["$(CURDIR)/chaos/run-suite"]'
+# Most tests wait much of the time, so the queue has four slots for each processor.
+NEXTEST = $(CARGO) nextest run --locked --workspace -j $$((4 * $$(nproc))) \
+  --config 'target."cfg(all())".runner=["$(CURDIR)/chaos/run-test"]'
 DIST_TOOLS := $(BUILD)/dist-tools
 # C libraries that let `make dist ARCH=…` run a foreign binary to generate its man pages.
 LIBC_x86_64 := libc6-amd64-cross
 LIBC_aarch64 := libc6-arm64-cross
 FLEET_TOOLS := $(BUILD)/fleet-tools
-FLEET_FILES = $(FLEET_TOOLS)/bin/python -B deploy/tests/files/run.py $(BUILD)/debug/forebay
 
 # $(call install,PACKAGES): installs those that are missing. While apt runs, the two commands that start daemons are
 # replaced by no-ops, so neither rpcbind nor a second NFS server is left listening.
@@ -47,37 +48,54 @@ if (($${#missing[@]})); then \
   apt-get -q install -y --no-install-recommends -o "DPkg::Path=$$quiet:/usr/sbin:/usr/bin:/sbin:/bin" "$${missing[@]}"; fi
 endef
 
-.PHONY: help demo check test test-fleet test-kernels pictures bench bench-distance dist licenses fmt deps-build deps-test deps-fleet deps-bench deps-dist cargo
+.PHONY: help demo check test test-long build-tests test-fleet test-kernels pictures simulate public-api nextest bench bench-distance dist licenses fmt deps-build deps-test deps-fleet deps-bench deps-dist cargo
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-demo: deps-build ## build Forebay and run the demo, with one node and with three
-	$(RELEASED) $(CARGO) build --release --locked -p forebay-node --bin forebay
+demo: deps-build ## build Forebay quickly and run the demo, with one node and with three
+	$(call WITH_ROCKSDB,0); $(CARGO) build --release --locked --config .config/demo.toml -p forebay-node --bin forebay
 	$(BUILD)/release/forebay demo
 	$(BUILD)/release/forebay demo --nodes 3
 
-check: fmt deps-test ## check formatting and lints, and run the unit and protocol tests
-	$(TESTED) $(CARGO) test --locked --workspace --lib --test protocol
+check: fmt nextest deps-test ## check formatting and lints, and run the unit, protocol and cache tests
+	$(TESTED) $(NEXTEST) --lib --test protocol --test cache --test structure --test documents
 
-test: fmt deps-test deps-fleet ## run all CI checks, fastest first
-	chaos/check-python $(BUILD)/python-tools
-	@# This also builds the binary. A separate build would recompile its dependencies with fewer features.
-	$(TESTED) $(CARGO) test --locked --workspace --all-targets --no-run
-	$(TESTED) status=0; $(FLEET_FILES) || status=1; $(CARGO) test --locked --workspace --no-fail-fast $(RUNNER) || status=1; exit $$status
+ifdef ONLY
+test: build-tests
+	$(TESTED) $(NEXTEST) --ignore-default-filter $(ONLY)
+else
+test: fmt build-tests ## run all CI checks; ONLY=NAME runs only the tests whose names contain NAME, of either tier
+	$(TESTED) status=0; $(CARGO) test -q --locked --workspace --doc || status=1; $(NEXTEST) || status=1; exit $$status
+endif
 
-test-fleet: deps-test deps-fleet ## test Terraform, the image, units, alerts, dashboard and Auto Scaling, without AWS
-	$(TESTED) $(CARGO) test --locked --workspace --all-targets --no-run
-	$(FLEET_FILES)
-	$(TESTED) $(CARGO) test --locked --workspace --test fleet --test image -- --include-ignored --nocapture
-	$(TESTED) $(CARGO) test --locked -p forebay-deploy
+test-long: build-tests ## run the other tests: repeats on more kernels, real servers, Terraform, and upgrade and rollback
+	$(TESTED) FOREBAY_PREVIOUS=$${FOREBAY_PREVIOUS:-$$(CARGO=$(CARGO) chaos/previous-release $(BUILD)/previous)}; \
+	  export FOREBAY_PREVIOUS; $(NEXTEST) --ignore-default-filter -E 'not default()' $(ONLY)
 
-test-kernels: deps-test ## run the kernel suites on Linux 6.1, 6.12 and the latest, as client and as server on ext4 and XFS (several hours)
+# The packages are installed while the compiler runs.
+build-tests: nextest deps-build
+	@mkdir -p $(BUILD)
+	{ $(MAKE) deps-test deps-fleet && chaos/check-python $(BUILD)/python-tools; } >$(BUILD)/deps.log 2>&1 & \
+	  $(TESTED) status=0; $(CARGO) test --locked --workspace --all-targets --no-run || status=1; \
+	  wait $$! || { cat $(BUILD)/deps.log; exit 1; }; exit $$status
+
+test-fleet: build-tests ## test Terraform, the image, units, alerts, dashboard and Auto Scaling, without AWS
+	$(TESTED) $(NEXTEST) --ignore-default-filter -E 'test(/^(deploy_files|fleet)::/) | package(forebay-deploy)'
+	$(TESTED) $(NEXTEST) --run-ignored only --no-capture -E 'test(/^image::/)'
+
+test-kernels: build-tests ## run the kernel suites on Linux 6.1, 6.12 and the latest, as client and as server on ext4 and XFS (several hours)
 	$(TESTED) chaos/test-kernels
 
-pictures: deps-test ## regenerate the screenshots of docs/live.md (ten minutes)
-	$(TESTED) FOREBAY_PICTURES=$(CURDIR)/docs/images $(CARGO) test --locked -p forebay-node --test live -- \
+pictures: build-tests ## regenerate the screenshots of docs/live.md (ten minutes)
+	$(TESTED) FOREBAY_PICTURES=$(CURDIR)/docs/images $(CARGO) test --locked --workspace --test nodes -- \
 	  --test-threads=1 the_page problems_of_sources
+
+simulate: deps-build ## build the cluster simulation with optimisation, and run it with ARGS, such as ARGS="--seed 7 --trace"
+	$(call WITH_ROCKSDB,0); $(CARGO) run --release --locked -p forebay-simulation -- $(ARGS)
+
+public-api: deps-build ## regenerate docs/public-api.txt
+	$(TESTED) FOREBAY_WRITE_API=1 $(CARGO) test --locked --workspace --test structure
 
 bench: deps-build deps-bench ## run the benchmarks, including NFS-Ganesha, into bench-results/report.md (about ten minutes)
 	$(RELEASED) $(CARGO) build --release --locked -p forebay-node --bin forebay
@@ -104,6 +122,9 @@ fmt: cargo
 	@$(CARGO) fmt --version >/dev/null 2>&1 || rustup component add rustfmt
 	@$(CARGO) clippy --version >/dev/null 2>&1 || rustup component add clippy
 	$(CARGO) fmt --all --check
+
+nextest: deps-build
+	@$(CARGO) nextest --version >/dev/null 2>&1 || env -u CARGO_TARGET_DIR $(CARGO) install --debug --locked cargo-nextest@0.9.143
 
 deps-build: cargo ## install missing build dependencies
 	@$(call install,$(BUILD_PACKAGES))

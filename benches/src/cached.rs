@@ -11,12 +11,12 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
+use forebay_fixtures::link::Link;
 
 use crate::{
     load::{self, Plan},
     pattern::PAGE,
     process::{Scratch, resident_bytes},
-    proxy::Proxy,
     server_metrics::ServerMetrics,
     servers::{CacheSetup, ClusterSetup, EXPORT, Server},
     summary::median,
@@ -44,7 +44,7 @@ struct Sizes {
 struct Bench {
     sizes: Sizes,
     source: Server,
-    link: Proxy,
+    link: Link,
     disk: Scratch,
     tree: Scratch,
 }
@@ -83,7 +83,7 @@ impl Bench {
         }
         std::thread::sleep(STABLE_VERSION_DELAY);
         let source = Server::forebay(tree.path())?;
-        let link = Proxy::start(&[source.address])?;
+        let link = Link::to(&[source.address])?;
         let disk = Scratch::new(Path::new("/var/tmp"))?;
         Ok(Self { sizes, source, link, disk, tree })
     }
@@ -106,7 +106,7 @@ impl Bench {
 
     /// Reads a 10 MiB file over a 5 ms, 20 MB/s link: cold, warm, in 4 KiB pages, and after SIGKILL and a restart.
     fn cold(&self) -> Result<()> {
-        self.link.configure(Duration::from_millis(5), 20_000_000);
+        self.link.shape_replies(Duration::from_millis(5), 20_000_000);
         let store = self.store()?;
         let setup = CacheSetup { store: Some(store), ..self.setup("256MiB") };
         let cache = Server::cache(&setup)?;
@@ -138,7 +138,7 @@ impl Bench {
             after.sum("forebay_source_read_bytes_total", ""),
             after.sum("forebay_read_bytes_total", "nvme"),
         );
-        self.link.configure(Duration::ZERO, 0);
+        self.link.shape_replies(Duration::ZERO, 0);
         Ok(())
     }
 
@@ -150,7 +150,7 @@ impl Bench {
             (1, 250_000_000, "1 ms, 250 MB/s          "),
             (5, 100_000_000, "5 ms, 100 MB/s          "),
         ] {
-            self.link.configure(Duration::from_millis(delay), rate);
+            self.link.shape_replies(Duration::from_millis(delay), rate);
             let mut ratios = Vec::new();
             for _ in 0..ROUNDS {
                 let cache = Server::cache(&self.setup("1GiB"))?;
@@ -163,7 +163,7 @@ impl Bench {
             let ratio = median_or_nan(ratios);
             println!("cold sequential, {label} {ratio:8.2} of the direct rate (target: 0.9)");
         }
-        self.link.configure(Duration::ZERO, 0);
+        self.link.shape_replies(Duration::ZERO, 0);
         Ok(())
     }
 
@@ -171,8 +171,8 @@ impl Bench {
     fn write(&self) -> Result<()> {
         write_file(&self.tree.path().join("written"), self.sizes.stream / 2)?;
         for (rate, label) in [(125_000_000, "1 ms, 125 MB/s"), (250_000_000, "1 ms, 250 MB/s"), (0, "1 ms")] {
-            self.link.configure(Duration::from_millis(1), rate);
-            self.link.limit_calls(rate);
+            self.link.shape_replies(Duration::from_millis(1), rate);
+            self.link.shape(|calls, _| calls.bytes_per_s = rate);
             let cache = Server::cache(&self.setup("1GiB"))?;
             let nodes = Server::cluster(&ClusterSetup::new(self.link.address), &[1 << 30; 3])?;
             let plan = Plan { verify: false, ..self.plan(&cache, "written", Kind::SequentialWrite) };
@@ -188,7 +188,7 @@ impl Bench {
             let (one, three) = (median_or_nan(one), median_or_nan(three));
             println!("written, {label:<23} {one:8.2} of the direct rate, three nodes {three:.2} (target: 0.9)");
         }
-        self.link.configure(Duration::ZERO, 0);
+        self.link.shape_replies(Duration::ZERO, 0);
         Ok(())
     }
 

@@ -20,7 +20,7 @@ use crate::{
     operations::{call, component, create, putfh_of},
     process::Scratch,
     server_metrics::ServerMetrics,
-    servers::{ClusterSetup, RECOVERY_KEY, Server, binary},
+    servers::{ClusterSetup, RECOVERY_KEY, Server},
 };
 
 /// Number of clients, each with its own directory.
@@ -83,8 +83,10 @@ async fn churn(node: &Server, client: usize, remaining: &Cell<usize>) -> Result<
 fn backup(node: &Server) -> Result<(u64, u64)> {
     let dir = Scratch::new(&std::env::temp_dir())?;
     let (file, admin) = (dir.path().join("backup"), node.admin.context("a node has an admin port")?);
-    lab::run(Command::new(binary()?).args(["backup", "--admin", &admin.to_string(), "--to"]).arg(&file))?;
-    let mut restore = Command::new(binary()?);
+    lab::run(
+        Command::new(lab::server::forebay_binary()?).args(["backup", "--admin", &admin.to_string(), "--to"]).arg(&file),
+    )?;
+    let mut restore = Command::new(lab::server::forebay_binary()?);
     restore.args(["restore", "--cluster", "bench", "--data-dir"]).arg(dir.path().join("data")).arg(&file);
     let output = lab::run(restore.env("FOREBAY_RECOVERY_KEY", RECOVERY_KEY))?;
     let rows =

@@ -11,11 +11,11 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, bail};
+use forebay_fixtures::link::Link;
 
 use crate::{
     client::REPLY_TIMEOUT,
     process::{ChildGuard, Scratch},
-    proxy::Proxy,
     servers::free_address,
     summary::median,
 };
@@ -137,10 +137,10 @@ pub fn exchange(link: Option<(Duration, u64)>, request: usize, reply: usize, tim
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let mut address = listener.local_addr()?;
     // Use a private link, since other processes might still connect through a shared one.
+    let private = Link::to(&[address])?;
     if let Some((delay, bytes_per_s)) = link {
-        let link = Proxy::start(&[address])?;
-        link.configure(delay, bytes_per_s);
-        address = link.address;
+        private.shape_replies(delay, bytes_per_s);
+        address = private.address;
     }
     let mut client = TcpStream::connect(address)?;
     client.set_nodelay(true)?;

@@ -22,7 +22,6 @@ mod operations;
 mod pattern;
 mod peer;
 mod process;
-mod proxy;
 mod published;
 mod raft;
 mod report;

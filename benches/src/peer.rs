@@ -157,14 +157,14 @@ fn measure(transport: Transport, plan: &Plan, dir: &Path) -> Result<Sample> {
     let address: SocketAddr = loop {
         match fs::read_to_string(&address_file).ok().and_then(|text| text.parse().ok()) {
             Some(address) => break address,
-            None if server.try_wait()?.is_some() || started.elapsed() > TIMEOUT => {
-                bail!("the peer process did not start: {}", server.log())
+            None if server.0.exit_status().is_some() || started.elapsed() > TIMEOUT => {
+                bail!("the peer process did not start: {}", server.0.log())
             }
             None => std::thread::sleep(Duration::from_millis(5)),
         }
     };
     let used =
-        || -> Result<(Duration, Duration)> { Ok((process_cpu(server.pid())?, process_cpu(std::process::id())?)) };
+        || -> Result<(Duration, Duration)> { Ok((process_cpu(server.0.id())?, process_cpu(std::process::id())?)) };
     let fetcher = match transport {
         Transport::Raw => Fetcher::raw(address)?,
         Transport::Tls | Transport::Rustls | Transport::Plain => {

@@ -5,14 +5,14 @@
 
 use std::{
     fs,
-    os::unix::process::CommandExt,
     path::{Path, PathBuf},
-    process::{Child, Command, ExitStatus},
+    process::Command,
     sync::Mutex,
     time::Duration,
 };
 
 use anyhow::{Context, Result, anyhow, ensure};
+use forebay_fixtures::process::Process;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 /// Children and directories to clean up if a signal terminates this process.
@@ -106,10 +106,7 @@ pub fn resident_bytes(pid: u32) -> Result<u64> {
 /// A child process that is killed on drop. If this process gets SIGKILL, the kernel kills the child too, unless the
 /// child has changed its credentials. A server that impersonates its callers does that, and must be killed manually.
 #[derive(Debug)]
-pub struct ChildGuard {
-    child: Child,
-    log: PathBuf,
-}
+pub struct ChildGuard(pub Process);
 
 impl ChildGuard {
     /// Starts a command with its output in the file `log`. Call it on the main thread.
@@ -117,52 +114,16 @@ impl ChildGuard {
     /// # Errors
     /// Fails if the program cannot be started.
     pub fn start(mut command: Command, log: &Path) -> Result<Self> {
-        let output = fs::File::create(log)?;
-        command.stdin(std::process::Stdio::null()).stdout(output.try_clone()?).stderr(output);
-        // SAFETY: these calls are async-signal-safe and touch only the new process.
-        unsafe {
-            command.pre_exec(|| {
-                let mut none: libc::sigset_t = std::mem::zeroed();
-                libc::sigemptyset(&mut none);
-                libc::pthread_sigmask(libc::SIG_SETMASK, &none, std::ptr::null_mut());
-                match libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) {
-                    0 => Ok(()),
-                    _ => Err(std::io::Error::last_os_error()),
-                }
-            });
-        }
-        let child = command.spawn().with_context(|| format!("starting {:?}", command.get_program()))?;
+        let _ = fs::remove_file(log);
+        let child = Process::spawn(&mut command, log)?;
         update_cleanup_list(|(children, _)| children.push(child.id()));
-        Ok(Self { child, log: log.to_owned() })
-    }
-
-    /// The process's id.
-    pub fn pid(&self) -> u32 {
-        self.child.id()
-    }
-
-    /// Returns the exit status, if the child has exited.
-    ///
-    /// # Errors
-    /// Fails if the status cannot be read.
-    pub fn try_wait(&mut self) -> Result<Option<ExitStatus>> {
-        Ok(self.child.try_wait()?)
-    }
-
-    /// Returns the last 4 KiB of the child's output.
-    pub fn log(&self) -> String {
-        let text = fs::read(&self.log).unwrap_or_default();
-        String::from_utf8_lossy(&text[text.len().saturating_sub(4096)..]).into_owned()
+        Ok(Self(child))
     }
 }
 
 impl Drop for ChildGuard {
     fn drop(&mut self) {
-        let pid = self.child.id();
-        update_cleanup_list(|(children, _)| children.retain(|child| *child != pid));
-        // `kill` sends no signal if the child has already been reaped.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        update_cleanup_list(|(children, _)| children.retain(|child| *child != self.0.id()));
     }
 }
 

@@ -9,6 +9,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow};
 use bytes::Bytes;
+use forebay_fixtures::link::Link;
 use forebay_node::{
     client::{ReadAt, VectorClient, WriteAt},
     source::{Credentials, SourceError},
@@ -20,7 +21,6 @@ use crate::{
     loopback::{Loopback, exchange},
     pattern::PAGE,
     process::Scratch,
-    proxy::Proxy,
     report::{Bar, Bars, Chart, Hue, Panel, Part, Table, Target, progress, rate, ratio, time},
     scale::connections,
     servers::{CacheSetup, EXPORT, Server},
@@ -94,8 +94,8 @@ fn cold_and_cached(part: &mut Part, quick: bool) -> Result<Vec<Row>> {
     }
     std::thread::sleep(Duration::from_millis(2500));
     let source = Server::forebay(tree.path())?;
-    let link = Proxy::start(&[source.address])?;
-    link.configure(DELAY, BYTES_PER_S);
+    let link = Link::to(&[source.address])?;
+    link.shape_replies(DELAY, BYTES_PER_S);
     let cache = Server::cache(&CacheSetup { source: link.address, ram: "256MiB", store: None, options: "" })?;
     let once = |name: &str, round: usize, workload| {
         let plan = Plan::new(cache.address, format!("{EXPORT}/{name}-{round}"), workload, Duration::ZERO);
@@ -176,8 +176,8 @@ fn vectors(part: &mut Part) -> Result<Vec<Row>> {
     progress("published: many small files in one call");
     let tree = Scratch::new(Path::new("/dev/shm"))?;
     let server = Server::forebay(tree.path())?;
-    let link = Proxy::start(&[server.address])?;
-    link.configure(LAN_DELAY, 0);
+    let link = Link::to(&[server.address])?;
+    link.shape_replies(LAN_DELAY, 0);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     // Without a timeout, the client would retry a dead server forever.
     let times = async { tokio::time::timeout(VECTOR_TIMEOUT, vector_times(link.address.port())).await };

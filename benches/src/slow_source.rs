@@ -6,6 +6,7 @@
 use std::{cell::Cell, path::Path, time::Duration};
 
 use anyhow::Result;
+use forebay_fixtures::link::Link;
 use forebay_node::client::{Session, SessionOptions};
 use forebay_proto::nfs4::Op;
 use futures_util::future::try_join_all;
@@ -13,7 +14,6 @@ use futures_util::future::try_join_all;
 use crate::{
     operations::{putfh_of, read_sequentially},
     process::Scratch,
-    proxy::Proxy,
     servers::{CacheSetup, ClusterSetup, Server},
 };
 
@@ -37,7 +37,7 @@ pub fn run(duration: Duration, readers: usize) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     println!("{readers} readers for {} s, over a link of {} ms", duration.as_secs(), DELAY.as_millis());
     for (rate, count) in RATES.into_iter().flat_map(|rate| [(rate, 1), (rate, 3)]) {
-        let link = Proxy::start(&[source.address])?;
+        let link = Link::to(&[source.address])?;
         let nodes = match count {
             1 => vec![Server::cache(&CacheSetup { source: link.address, ram: "2GiB", store: None, options: "" })?],
             _ => Server::cluster(&ClusterSetup::new(link.address), &vec![2 << 30; count])?,
@@ -57,7 +57,7 @@ pub fn run(duration: Duration, readers: usize) -> Result<()> {
 /// Returns the bytes that the readers received and the bytes that the link carried.
 async fn measure(
     nodes: &[Server],
-    (link, rate): (&Proxy, u64),
+    (link, rate): (&Link, u64),
     readers: usize,
     duration: Duration,
 ) -> Result<(f64, f64)> {
@@ -67,7 +67,7 @@ async fn measure(
         let file = putfh_of(&session, &reader.to_string()).await?;
         clients.push((session, file));
     }
-    link.configure(DELAY, rate);
+    link.shape_replies(DELAY, rate);
     let (before, received) = (link.reply_bytes(), Cell::new(0));
     let read = async |(session, file): &(Session, Op)| {
         read_sequentially(session, file, |bytes| received.set(received.get() + bytes)).await

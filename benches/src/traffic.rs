@@ -2,9 +2,12 @@
 
 use std::{
     fmt,
-    sync::{Mutex, PoisonError},
+    net::SocketAddr,
+    ops::Deref,
+    sync::{Arc, Mutex, PoisonError},
 };
 
+use forebay_fixtures::link::{Link, Tap};
 use serde::Serialize;
 
 /// The start of a record that is parsed: an RPC header with the largest credential, and a COMPOUND's tag.
@@ -55,9 +58,37 @@ impl fmt::Display for Traffic {
     }
 }
 
+/// A link that counts its traffic.
+#[derive(Debug)]
+pub struct CountingLink(Link, Arc<Mutex<Traffic>>);
+
+impl CountingLink {
+    pub fn to(servers: &[SocketAddr]) -> std::io::Result<Self> {
+        let traffic = Arc::<Mutex<Traffic>>::default();
+        let shared = traffic.clone();
+        let tap = move || -> Tap {
+            let (mut records, traffic) = (Records::default(), shared.clone());
+            Box::new(move |bytes| Some(bytes).inspect(|bytes| records.feed(bytes, &traffic)))
+        };
+        Ok(Self(Link::start(([127, 0, 0, 1], 0).into(), servers, move |_, _| [tap(), tap()])?, traffic))
+    }
+
+    pub fn traffic(&self) -> Traffic {
+        Traffic { bytes: self.reply_bytes(), ..*self.1.lock().unwrap_or_else(PoisonError::into_inner) }
+    }
+}
+
+impl Deref for CountingLink {
+    type Target = Link;
+
+    fn deref(&self) -> &Link {
+        &self.0
+    }
+}
+
 /// Follows the record marks of one direction of a connection.
 #[derive(Debug, Default)]
-pub struct Records {
+struct Records {
     mark: Vec<u8>,
     /// Bytes left of the current fragment.
     remaining: usize,
@@ -66,7 +97,7 @@ pub struct Records {
 }
 
 impl Records {
-    pub fn feed(&mut self, mut bytes: &[u8], traffic: &Mutex<Traffic>) {
+    fn feed(&mut self, mut bytes: &[u8], traffic: &Mutex<Traffic>) {
         while !bytes.is_empty() {
             let taken;
             if self.remaining == 0 {

@@ -40,3 +40,29 @@ pub struct Plan {
     #[serde(default)]
     pub old: Option<PathBuf>,
 }
+
+impl Plan {
+    /// One fault under a light load. Latency limits are multiplied by four, for debug builds on a shared machine.
+    pub fn short(scenario: &str, seed: u64) -> Self {
+        Self {
+            scenario: scenario.to_owned(),
+            seed,
+            seconds: 1,
+            clients: 40,
+            pause_ms: 200,
+            kernels: 0,
+            nconnect: 1,
+            patience: 4.0,
+            node_options: Vec::new(),
+            encrypted: false,
+            kernel_tls: false,
+            nfs3_kernels: 0,
+            floating: false,
+            old: None,
+        }
+    }
+
+    pub(crate) fn has_layouts(&self) -> bool {
+        !self.floating && self.old.is_none()
+    }
+}

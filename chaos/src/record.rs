@@ -213,7 +213,7 @@ pub struct Record {
 /// The shared, thread-safe [`Record`] and clock of a run.
 #[derive(Debug)]
 pub struct Recorder {
-    started: Instant,
+    pub(crate) started: Instant,
     start_unix_s: f64,
     record: Mutex<Record>,
 }

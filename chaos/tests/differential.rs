@@ -1,4 +1,4 @@
-//! One seed of the differential test. `docs/internals/chaos.md` says how to run more. `FOREBAY_CHAOS_SEED` sets the seed.
+//! One seed of the differential test. `docs/internals/chaos.md` says how to run more.
 
 use std::process::Command;
 
@@ -24,7 +24,7 @@ fn files_in_use_survive_their_replacement() -> Result<()> {
 
 #[test]
 fn applications_see_what_a_direct_mount_shows() -> Result<()> {
-    let seed = std::env::var("FOREBAY_CHAOS_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(1);
+    let seed = crate::seed();
     let report = run(&Work::Seed(seed), None, None)?;
     ensure!(!report.has_differences, "seed {seed}:\n{}", report.text);
     print!("seed {seed}: {}", report.text);

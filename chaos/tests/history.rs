@@ -1,4 +1,4 @@
-//! A short history check. `docs/internals/chaos.md` says how to run longer ones. `FOREBAY_CHAOS_SEED` sets the seed.
+//! A short history check. `docs/internals/chaos.md` says how to run longer ones.
 
 use std::time::Duration;
 
@@ -7,7 +7,15 @@ use forebay_chaos::history::{Options, run};
 
 #[test]
 fn history_satisfies_the_documented_guarantees() -> Result<()> {
-    let seed = std::env::var("FOREBAY_CHAOS_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(1);
+    check(crate::seed() | 1)
+}
+
+#[test]
+fn history_without_read_ahead_satisfies_them_too() -> Result<()> {
+    check(crate::seed().next_multiple_of(2))
+}
+
+fn check(seed: u64) -> Result<()> {
     let report = run(&Options::new(seed, Duration::from_secs(45)), None)?;
     println!("{report}");
     ensure!(report.violations.is_empty(), "{report}");

@@ -2,27 +2,19 @@
 
 use std::{fs, net::SocketAddr, time::Duration};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use forebay_chaos::lab::{
     kernel::Kernel,
-    kernel_client::{KernelClient, Outcome},
+    kernel_client::KernelClient,
     net::Net,
     server::{Behind, Export, Server},
 };
 
+use crate::kernel_client::check_outcome;
+
 const SESSION: &str = include_str!("guest/session.sh");
 const SMALL_FILES: &str = include_str!("guest/small-files.sh");
 const LEASE_SECONDS: u32 = 10;
-
-fn check_outcome(outcome: &Outcome) -> Result<()> {
-    println!("{}", outcome.output);
-    ensure!(
-        outcome.status == 0 && outcome.output.contains("finished, 0 failed"),
-        "the guest exited with {}",
-        outcome.status
-    );
-    Ok(())
-}
 
 #[test]
 fn common_file_operations_work_on_linux_6_12() -> Result<()> {
@@ -34,7 +26,7 @@ fn common_file_operations_work_on_linux_6_12() -> Result<()> {
     let export = Export { name: "/data", directory: dir.path().into(), options: "rw,no_root_squash" };
     let mut server = Server::start_behind(&net, vec![export], LEASE_SECONDS, Behind::Forebay, "")?;
     let guest = KernelClient::new(SESSION).kernel(Kernel::V6_12).variable("SERVER", net.server_address());
-    check_outcome(&guest.memory_mb(768).limit(Duration::from_secs(60)).run(&net)?)?;
+    check_outcome("the guest", guest.memory_mb(768).limit(Duration::from_secs(60)).run(&net)?)?;
     server.terminate()?;
     Ok(())
 }
@@ -52,8 +44,8 @@ fn small_files_are_read_correctly_from_a_linux_6_12_source() -> Result<()> {
     let source_kind = Behind::Root(SocketAddr::from((source.address(), 2049)));
     let export = Export { name: "/data", directory: "/".into(), options: "rw,no_root_squash" };
     let mut server = Server::start_behind(&net, vec![export], LEASE_SECONDS, source_kind, "")?;
-    check_outcome(&guest("client").run(&net)?)?;
+    check_outcome("the guest", guest("client").run(&net)?)?;
     server.terminate()?;
     source.signal("end")?;
-    check_outcome(&source.wait()?)
+    check_outcome("the guest", source.wait()?)
 }

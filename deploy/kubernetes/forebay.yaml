@@ -96,7 +96,7 @@ spec:
               app: forebay
       containers:
         - name: forebay
-          image: registry.example.com/forebay:0.1.0
+          image: registry.example.com/forebay:0.2.0
           ports:
             - containerPort: 2049
               name: nfs

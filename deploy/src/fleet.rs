@@ -11,6 +11,7 @@ use std::{
 };
 
 use ::metrics::counter;
+use forebay_telemetry::panics::permanent;
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, watch};
 use tokio_util::sync::CancellationToken;
@@ -131,7 +132,7 @@ impl Fleet {
         tokio::spawn(async move {
             let finished = fleet.finished.clone();
             tokio::select! {
-                () = task(fleet) => {}
+                () = permanent("the Auto Scaling controller", task(fleet)) => {}
                 () = finished.cancelled() => {}
             }
         });

@@ -11,6 +11,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 
 use crate::{
@@ -74,14 +75,8 @@ impl MetadataStore {
         }
         let directory = directory.join(DIRECTORY);
         private_directory(&directory).map_err(|error| OpenError::Io { path: directory.clone(), error })?;
-        let options = Options {
-            id: STANDALONE_ID.0,
-            directory,
-            timing: standalone_timing(),
-            snapshot_after: SnapshotAfter::default(),
-            patience: PROPOSE_TIMEOUT,
-        };
-        let group = start_group(&options, Arc::new(NoTransport)).await?;
+        let options = Options { timing: standalone_timing(), ..member_options(STANDALONE_ID, directory) };
+        let group = start_group(options, Arc::new(NoTransport)).await?;
         match group.initialise(BTreeMap::from([(STANDALONE_ID.0, String::new())])).await {
             Ok(()) | Err(ChangeError::Initialised) => {}
             Err(error) => {
@@ -124,14 +119,19 @@ impl MetadataStore {
     ) -> Result<MetadataStore, OpenError> {
         let directory = directory.join(DIRECTORY);
         private_directory(&directory).map_err(|error| OpenError::Io { path: directory.clone(), error })?;
-        let options = Options {
-            id: id.0,
-            directory,
-            timing: Timing::default(),
-            snapshot_after: SnapshotAfter::default(),
-            patience: PROPOSE_TIMEOUT,
-        };
-        Ok(MetadataStore(Backend::Replicated(start_group(&options, transport).await?)))
+        Ok(MetadataStore(Backend::Replicated(start_group(member_options(id, directory), transport).await?)))
+    }
+
+    /// As [`MetadataStore::member`], on a simulated disk. Not part of the stable interface. The future is boxed, so that
+    /// openraft is compiled in this crate.
+    #[doc(hidden)]
+    pub fn simulated(
+        disk: Arc<raft::simulated::Disk>,
+        id: NodeId,
+        transport: Arc<dyn Transport>,
+    ) -> BoxFuture<'static, Result<MetadataStore, StartError>> {
+        let options = member_options(id, PathBuf::new());
+        Box::pin(async move { Ok(MetadataStore(Backend::Replicated(disk.start(&options, transport).await?))) })
     }
 
     /// Whether the data directory contains a metadata store.
@@ -192,17 +192,25 @@ impl MetadataStore {
     }
 }
 
-/// Starts the Raft member, retrying while an exiting process still holds the directory lock.
-async fn start_group(options: &Options, transport: Arc<dyn Transport>) -> Result<Group<State>, OpenError> {
-    let deadline = tokio::time::Instant::now() + LOCK_TIMEOUT;
-    loop {
-        match Group::start(options.clone(), transport.clone()).await {
-            Err(StartError::Open(raft::OpenError::InUse(_))) if tokio::time::Instant::now() < deadline => {
-                tokio::time::sleep(Duration::from_millis(20)).await;
+fn member_options(id: NodeId, directory: PathBuf) -> Options {
+    let (timing, snapshot_after) = (Timing::default(), SnapshotAfter::default());
+    Options { id: id.0, directory, timing, snapshot_after, patience: PROPOSE_TIMEOUT }
+}
+
+/// Starts the Raft member, retrying while an exiting process still holds the directory lock. The future is boxed, so
+/// that openraft is compiled in this crate and not in each caller's.
+fn start_group(options: Options, transport: Arc<dyn Transport>) -> BoxFuture<'static, Result<Group<State>, OpenError>> {
+    Box::pin(async move {
+        let deadline = tokio::time::Instant::now() + LOCK_TIMEOUT;
+        loop {
+            match Group::start(options.clone(), transport.clone()).await {
+                Err(StartError::Open(raft::OpenError::InUse(_))) if tokio::time::Instant::now() < deadline => {
+                    tokio::time::sleep(Duration::from_millis(20)).await;
+                }
+                started => return Ok(started?),
             }
-            started => return Ok(started?),
         }
-    }
+    })
 }
 
 /// Creates a directory that only its owner can read, because the store contains the filehandle key.

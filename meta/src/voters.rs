@@ -303,13 +303,8 @@ mod tests {
     #[test]
     fn voter_selection_converges_to_an_odd_number_of_voters() {
         for seed in 1..2_000_u64 {
-            let mut random = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
-            let mut next = |below: u64| {
-                random ^= random << 13;
-                random ^= random >> 7;
-                random ^= random << 17;
-                random % below
-            };
+            let mut random = fastrand::Rng::with_seed(seed);
+            let mut next = |below: u64| random.u64(..below);
             let size = next(7) + 1;
             let kinds: Vec<_> = (0..size).map(|_| (["a", "b", "c"][next(3) as usize], next(3) > 0)).collect();
             let state = cluster(&kinds);

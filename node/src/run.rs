@@ -240,11 +240,12 @@ impl Node {
         self.server.plane.close().await;
     }
 
-    /// Completes if the listener or the metadata store stops unexpectedly, and returns the reason.
+    /// Completes if the listener, the metadata store or a permanent task stops unexpectedly, and returns the reason.
     pub async fn failed(&mut self) -> String {
         tokio::select! {
             _ = &mut self.nfs_task => "the NFS listener stopped unexpectedly".into(),
             reason = self.server.plane.stopped() => format!("the metadata store stopped: {reason}"),
+            task = forebay_telemetry::panics::lost_task() => format!("{task} has panicked"),
         }
     }
 }

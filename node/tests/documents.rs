@@ -138,7 +138,7 @@ fn every_metric_is_in_the_reference() {
 #[test]
 fn every_crate_that_ships_is_in_the_list_of_licences() {
     let mut cargo = std::process::Command::new(env!("CARGO"));
-    cargo.args(["tree", "--locked", "--offline", "--workspace", "--edges", "normal", "--prefix", "none"]);
+    cargo.args(["tree", "--locked", "--offline", "--package", "forebay-node", "--edges", "normal", "--prefix", "none"]);
     let output = cargo.args(["--target", "x86_64-unknown-linux-gnu", "--format", "{p}"]).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let tree = String::from_utf8(output.stdout).unwrap();

@@ -1,12 +1,7 @@
 //! Permission checks cannot be bypassed, and a client may vary some fields in a retransmission.
-#![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
-
-#[macro_use]
-mod common;
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
-use common::{Lab, done, no_squash, ops::*, status};
 use forebay_node::{client::Session, files::ExportOptions};
 use forebay_proto::nfs4::{
     Op, OpReply, Stateid, Status,
@@ -15,6 +10,8 @@ use forebay_proto::nfs4::{
         sequence::SequenceArgs,
     },
 };
+
+use crate::common::{Lab, done, no_squash, ops::*, status};
 
 fn secret(lab: &Lab, mode: u32) {
     std::fs::write(lab.path("secret"), "of root").unwrap();

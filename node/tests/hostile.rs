@@ -2,20 +2,15 @@
 //!
 //! This is one test, since it measures the descriptors and memory of the whole process. `FOREBAY_FUZZ_SEED` selects
 //! other mutations.
-#![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
-
-#[macro_use]
-mod common;
 
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use common::{Lab, Running, credential, done, no_panics, ops::*, watch_panics};
 use forebay_node::client::{Session, compound_record};
 use forebay_proto::{
     nfs4::{
-        Attr, LockType, Op, OpReply, ReplyHeader, Stateid, ops::create::CreateType, ops::sequence::SequenceArgs,
-        ops::setxattr::SetXattrOption,
+        Attr, LockType, Op, OpReply, ReplyHeader, Stateid,
+        ops::{create::CreateType, sequence::SequenceArgs, setxattr::SetXattrOption},
     },
     rpc::{Reply, marker},
     xdr::Reader,
@@ -24,6 +19,8 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
 };
+
+use crate::common::{Lab, Running, credential, done, ops::*};
 
 /// The server's stall timeout. A stalled connection must be closed within a few multiples of it.
 const STALL_TIMEOUT: Duration = Duration::from_millis(400);
@@ -39,7 +36,6 @@ const MEGABYTE: usize = 1 << 20;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hostile_clients_cause_no_panic_or_resource_leak() {
-    watch_panics();
     let lab = Lab::default().stall(STALL_TIMEOUT).open_files(OPEN_FILES_MAX / 2);
     std::fs::write(lab.path("file"), vec![7; MEGABYTE]).unwrap();
     let running = lab.start().await;
@@ -61,7 +57,6 @@ async fn hostile_clients_cause_no_panic_or_resource_leak() {
     let grown = resident().saturating_sub(memory);
     assert!(grown < 128 * MEGABYTE, "{} MiB more than before", grown / MEGABYTE);
     done(&session, at("data/file")).await;
-    no_panics();
 }
 
 /// The server closes each of these streams well before a timeout.
@@ -186,7 +181,7 @@ fn framed(record: &[u8]) -> Vec<u8> {
 async fn mutated_calls_are_answered_or_the_connection_is_closed(running: &Running) {
     let seed = std::env::var("FOREBAY_FUZZ_SEED").map_or(1, |text| text.parse().expect("a number"));
     println!("FOREBAY_FUZZ_SEED={seed}");
-    let mut random = Random(seed);
+    let mut random = Random(fastrand::Rng::with_seed(seed));
     let mut session = running.client("mutant").await;
     let mut peer = TcpStream::connect(running.address).await.unwrap();
     let (mut sequence, mut replied, mut closes, mut ran) = (1, 0, 0, 0);
@@ -262,12 +257,11 @@ fn calls() -> Vec<Vec<Op>> {
     ]
 }
 
-struct Random(u64);
+struct Random(fastrand::Rng);
 
 impl Random {
     fn below(&mut self, bound: usize) -> usize {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        ((self.0 >> 33) % bound.max(1) as u64) as usize
+        self.0.usize(..bound.max(1))
     }
 }
 

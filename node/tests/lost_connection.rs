@@ -1,11 +1,7 @@
 //! If a connection is lost during a call, the call is executed once and its reply is cached for the retransmission.
 
-#[macro_use]
-mod common;
-
 use std::{io::Write, time::Duration};
 
-use common::{Lab, ops::*};
 use forebay_node::client::compound_record;
 use forebay_proto::{
     nfs4::{
@@ -14,6 +10,8 @@ use forebay_proto::{
     },
     rpc::marker,
 };
+
+use crate::common::{Lab, ops::*};
 
 /// The number of calls. Each loses its connection at a slightly different point of its execution.
 const CALLS: u32 = 40;
@@ -31,7 +29,7 @@ async fn call_executes_once_despite_lost_connection() {
         // REMOVE blocks on a separate thread, so its connection can close before the reply.
         let remove = Op::Remove(RemoveArgs { name: name(&file) });
         let ops: Vec<_> = [Op::Sequence(sequence)].into_iter().chain(at_then("data", [remove])).collect();
-        let record = compound_record(99, &common::credential(0), 2, &ops).to_bytes();
+        let record = compound_record(99, &crate::common::credential(0), 2, &ops).to_bytes();
         let mut lost = std::net::TcpStream::connect(running.address).unwrap();
         lost.write_all(&[&marker(record.len())[..], &record].concat()).unwrap();
         std::thread::sleep(Duration::from_micros(u64::from(number) * 25));
@@ -51,7 +49,7 @@ async fn call_executes_once_despite_lost_connection() {
         assert!(!lab.path(&file).exists());
     }
     let access = Op::Access(AccessArgs { access: 1 });
-    assert_eq!(common::status(&session, at_then("data", [access])).await, Status::Ok);
+    assert_eq!(crate::common::status(&session, at_then("data", [access])).await, Status::Ok);
     session.close().await.unwrap();
     running.stop().await;
 }

@@ -1,9 +1,4 @@
 //! Cache management through a node's admin port. The source is a directory that counts calls.
-#![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
-
-#[macro_use]
-#[allow(unused_macros, unused_imports, reason = "each test file uses what it needs")]
-mod common;
 
 use std::{
     collections::BTreeMap,
@@ -16,7 +11,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use common::{Lab, Running, eventually, ram_cache, upstream::Upstream};
 use forebay_meta::state::Identity;
 use forebay_node::{
     admin::{
@@ -27,7 +21,7 @@ use forebay_node::{
     cache::{Cache, CacheOptions, StoreOptions},
     config::CacheConfig,
     source::{
-        Credentials, Source,
+        Source,
         budget::{Budget, BudgetMode},
         cached::{
             CachedOptions, CachedSource, Consistency, Policy,
@@ -44,6 +38,8 @@ use forebay_node::{
 };
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
+
+use crate::common::{Lab, Running, eventually, ram_cache, superuser, upstream::Upstream};
 
 const MIB: usize = 1 << 20;
 
@@ -171,10 +167,6 @@ impl Node {
         command.args(arguments).args(["--admin", &self.admin.to_string()]);
         tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap()
     }
-}
-
-fn superuser() -> Credentials {
-    Credentials { uid: 0, gid: 0, groups: Arc::from([]) }
 }
 
 fn pattern(seed: usize, length: usize) -> Vec<u8> {
@@ -566,7 +558,9 @@ async fn exhausted_budget_delays_warm_without_failures() {
         std::fs::write(home.path().join(format!("f{number}")), pattern(number, MIB)).unwrap();
     }
     tokio::time::sleep(Duration::from_millis(2100)).await;
-    let upstream = Upstream::new(LocalSource::open(home.path(), LocalOptions::default()).unwrap());
+    let upstream = Upstream::new(Arc::new(forebay_sources::local::LocalVolume(Arc::new(
+        LocalSource::open(home.path(), LocalOptions::default()).unwrap(),
+    ))));
     // Reads cost a third, so 10 MiB in total. Issued all at once, they would wait longer than a request may.
     let budget = Budget::new(BudgetMode::Provisioned { rate: MIB as f64 }, None, 0.0);
     let metered = MeteredSource::new(upstream.clone(), budget, "test");

@@ -1,39 +1,27 @@
 //! Tests of the NFSv3 source against an in-process server that loses replies, stalls, and changes files concurrently.
-#![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
 #![allow(clippy::result_large_err, reason = "the server's results are those of the wire, attributes included")]
 
-#[path = "common/mod.rs"]
-#[macro_use]
-#[allow(unused_macros, reason = "each test file uses what it needs")]
-mod common;
-
-#[path = "nfs3_source/encrypted.rs"]
 mod encrypted;
-#[path = "nfs3_source/methods.rs"]
 mod methods;
-#[path = "nfs3_source/mounting.rs"]
 mod mounting;
-#[path = "nfs3_source/ordering.rs"]
 mod ordering;
-#[path = "nfs3_source/real.rs"]
 mod real;
-#[path = "nfs3_source/recovery.rs"]
 mod recovery;
-#[path = "nfs3_source/server.rs"]
 mod server;
-#[path = "nfs3_source/tree.rs"]
 mod tree;
 
 use std::{sync::Arc, time::Duration};
 
-use common::eventually;
+use forebay_fixtures::model::pattern;
 use forebay_node::source::{
-    Credentials, ObjectId,
+    ObjectId,
     counters::SourceCounters,
     nfs3::{Nfs3Options, Nfs3Source},
-    remote::{Health, LookupOptions, LookupTarget, Purpose, RemoteSource, RequestContext},
+    remote::{Health, LookupOptions, LookupTarget, RemoteSource},
 };
 use server::Server;
+
+use crate::{common::eventually, nfs4_source::user};
 
 /// The default call timeout of the tests. A call that fails sooner has not waited for it.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -77,15 +65,7 @@ fn connect(port: u16, change: impl FnOnce(&mut Nfs3Options)) -> Arc<Nfs3Source> 
 }
 
 /// The context of a client request by `uid`.
-fn user(uid: u32) -> RequestContext {
-    RequestContext { user: Credentials { uid, gid: uid, groups: [].into() }, purpose: Purpose::Client }
-}
-
 /// Test data in which the bytes depend on their offset.
-fn pattern(length: usize) -> Vec<u8> {
-    (0..length as u32).flat_map(|number| number.wrapping_mul(2_654_435_761).to_be_bytes()).take(length).collect()
-}
-
 async fn wait_until_up(source: &Nfs3Source) {
     eventually("the source is up", || source.health() == Health::Up).await;
 }

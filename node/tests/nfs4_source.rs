@@ -1,30 +1,16 @@
 //! The NFSv4 source against a server in this process, through a proxy that delays, cuts, stalls and counts.
-#![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
 
-#[path = "common/mod.rs"]
-#[macro_use]
-mod common;
-
-#[path = "nfs4_source/methods.rs"]
 mod methods;
-#[path = "nfs4_source/opens.rs"]
 mod opens;
-#[path = "nfs4_source/paths.rs"]
 mod paths;
-#[path = "nfs4_source/proxy.rs"]
 mod proxy;
-#[path = "nfs4_source/real.rs"]
 mod real;
-#[path = "nfs4_source/recovery.rs"]
 mod recovery;
-#[path = "nfs4_source/slow.rs"]
 mod slow;
-#[path = "nfs4_source/vectors.rs"]
 mod vectors;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use common::{Lab, Running, authority::Authority, eventually};
 use forebay_node::source::{
     Credentials, ObjectId,
     counters::SourceCounters,
@@ -32,6 +18,8 @@ use forebay_node::source::{
     remote::{Health, LookupOptions, LookupTarget, Purpose, RemoteSource, RequestContext},
 };
 use proxy::Proxy;
+
+use crate::common::{Lab, Running, authority::Authority, eventually};
 
 /// The default call timeout of the tests. A call that fails sooner has not waited for it.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -51,7 +39,7 @@ impl Bench {
 
     async fn with(lab: Lab, change: impl FnOnce(&mut Nfs4Options)) -> Self {
         let running = lab.start().await;
-        let proxy = Proxy::start(running.address).await;
+        let proxy = Proxy::start(running.address);
         let source = connect(&proxy, change);
         wait_until_up(&source).await;
         Self { lab, running: Some(running), proxy, source }
@@ -63,9 +51,8 @@ impl Bench {
         self.proxy.cut();
         self.running.take().unwrap().stop().await;
         let running = self.lab.start().await;
-        self.proxy.retarget(running.address);
+        self.proxy.set_target(running.address);
         self.running = Some(running);
-        self.proxy.refuse(false);
     }
 
     async fn root(&self) -> ObjectId {
@@ -91,7 +78,7 @@ fn connect_to(address: SocketAddr, change: impl FnOnce(&mut Nfs4Options)) -> Arc
 }
 
 /// The context of a client request by `uid`.
-fn user(uid: u32) -> RequestContext {
+pub fn user(uid: u32) -> RequestContext {
     RequestContext { user: Credentials { uid, gid: uid, groups: [].into() }, purpose: Purpose::Client }
 }
 

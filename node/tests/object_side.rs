@@ -1,11 +1,5 @@
 //! An S3 server and a file server share one directory. Objects written through S3 are visible at once through a cache
 //! of the file server, and data written through the cache is readable through S3.
-#![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
-
-#[path = "common/mod.rs"]
-#[macro_use]
-#[allow(unused_macros, unused_imports, reason = "each test file uses what it needs")]
-mod common;
 
 use std::{net::SocketAddr, path::Path, sync::Arc};
 
@@ -16,7 +10,7 @@ use forebay_node::{
 };
 use hyper_util::rt::{TokioExecutor, TokioIo};
 
-use common::Lab;
+use crate::common::Lab;
 
 /// An S3 server whose buckets are the directories in `root`.
 async fn s3(root: &Path) -> SocketAddr {
@@ -82,7 +76,7 @@ async fn s3_writes_are_visible_through_cache_and_vice_versa() {
     let s3 = s3(&lab.path("")).await;
     let url = |key: &str| format!("http://{s3}/bucket/{key}");
     // The cache in front of it, and a client of the cache.
-    let cache = common::cache_of(source.address).await;
+    let cache = crate::common::cache_of(source.address).await;
     let root = Credentials { uid: 0, gid: 0, groups: Arc::from([]) };
     let client = VectorClient::connect("127.0.0.1", cache.address.port(), "/data", root).await.unwrap();
 

@@ -1,9 +1,4 @@
 //! An unresponsive source blocks only its own calls. Other exports keep working, even on the same connection.
-#![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
-
-#[path = "common/mod.rs"]
-#[macro_use]
-mod common;
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -16,7 +11,7 @@ use forebay_node::{
 };
 use forebay_proto::nfs4::{Attr, Status};
 
-use common::{Lab, done, no_squash, ops::*, status};
+use crate::common::{Lab, done, no_squash, ops::*, status};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn calls_waiting_for_one_source_do_not_block_another_export() {

@@ -21,7 +21,7 @@ fn every_decoder_satisfies_its_properties_in_bounded_memory() {
     for &(name, property) in properties::TARGETS {
         let corpus = corpus(name);
         corpus.iter().for_each(|input| check(name, property, input));
-        let mut random = Random(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1);
+        let mut random = Random(fastrand::Rng::with_seed(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1));
         for _ in 0..rounds {
             check(name, property, &mutation(&corpus, &mut random));
         }
@@ -48,14 +48,11 @@ fn files(directory: &Path) -> Vec<Vec<u8>> {
     entries.map(|entry| fs::read(entry.expect("an entry").path()).expect("a corpus file")).collect()
 }
 
-struct Random(u64);
+struct Random(fastrand::Rng);
 
 impl Random {
     fn below(&mut self, bound: usize) -> usize {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 % bound.max(1) as u64) as usize
+        self.0.usize(..bound.max(1))
     }
 }
 

@@ -5,9 +5,9 @@
 use std::{net::SocketAddr, path::Path};
 
 use anyhow::Result;
+use forebay_fixtures::link::Link;
 
 use crate::{
-    proxy::Proxy,
     report::Hue,
     servers::{
         CacheSetup, ClusterSetup, Fsal, GaneshaSetup, Server, find_ganesha, find_ganesha_proxy, ganesha_version,
@@ -73,7 +73,7 @@ impl Candidates {
     ///
     /// # Errors
     /// Fails if an installed server does not start, or if Ganesha is missing and `skip_ganesha` is not set.
-    pub fn start(tree: &Path, link: Option<&Proxy>, skip_ganesha: bool) -> Result<Self> {
+    pub fn start(tree: &Path, link: Option<&Link>, skip_ganesha: bool) -> Result<Self> {
         let mut notes = Vec::new();
         let vfs = || GaneshaSetup { fsal: Fsal::Vfs(tree.to_owned()), has_grace: false, mount_port: None };
         let source = if skip_ganesha {

@@ -3,13 +3,13 @@
 use std::{collections::BTreeMap, fs, time::Duration};
 
 use anyhow::{Context, Result};
+use forebay_fixtures::link::Link;
 use serde::Serialize;
 
 use super::candidates::Candidates;
 use crate::{
     load::{self, Plan},
     pattern::PAGE,
-    proxy::Proxy,
     report::{Bar, Bars, Chart, Hue, Panel, Part, Table, amount, progress, rate},
     servers::EXPORT,
     summary::median,
@@ -51,9 +51,9 @@ pub fn run(quick: bool, skip_ganesha: bool) -> Result<Part> {
     }
     std::thread::sleep(STABLE_VERSION_DELAY);
     progress("cold: starting servers");
-    let link = Proxy::start(&[])?;
+    let link = Link::to(&[])?;
     let candidates = Candidates::start(tree.path(), Some(&link), skip_ganesha)?;
-    link.configure(DELAY, BYTES_PER_S);
+    link.shape_replies(DELAY, BYTES_PER_S);
     let mut all: Passes = BTreeMap::new();
     for round in 0..rounds {
         progress(&format!("cold: round {} of {rounds}", round + 1));

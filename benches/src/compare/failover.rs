@@ -16,6 +16,7 @@ use forebay_chaos::{
     record::{Kind, Operation, Outcome, Recorder},
     workload::{ConnectOptions, client::Client},
 };
+use forebay_fixtures::link::Link;
 use forebay_proto::nfs4::{Op, open, ops::read::ReadArgs};
 use serde::Serialize;
 use tokio::runtime::Runtime;
@@ -23,7 +24,6 @@ use tokio::runtime::Runtime;
 use crate::{
     client::putfh,
     pattern::PAGE,
-    proxy::Proxy,
     report::{Bar, Bars, Chart, Hue, Panel, Part, Table, progress, time},
     server_metrics::admin_get,
     servers::{CacheSetup, ClusterSetup, Fsal, GaneshaSetup, Server, find_ganesha, wait_until_converged},
@@ -186,7 +186,7 @@ async fn run_client(number: u16, options: ConnectOptions, recorder: Arc<Recorder
 /// Kills the nodes in turn, restarting each before killing the next.
 fn kill_each(nodes: &mut [Server], kills: usize) -> Result<Vec<Stall>> {
     let addresses: Vec<SocketAddr> = nodes.iter().map(|node| node.address).collect();
-    let balancer = Proxy::start(&addresses)?;
+    let balancer = Link::to(&addresses)?;
     let load = Load::start(balancer.address)?;
     let mut stalls = Vec::new();
     for node in 0..kills {

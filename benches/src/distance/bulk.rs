@@ -7,6 +7,7 @@ use std::{
 };
 
 use anyhow::Result;
+use forebay_fixtures::link::Link;
 use forebay_node::client::{Session, SessionOptions};
 use futures_util::future::try_join_all;
 
@@ -14,7 +15,6 @@ use super::LINK_RATE;
 use crate::{
     operations::{create, putfh_of, read_sequentially},
     process::Scratch,
-    proxy::Proxy,
     report::{Part, Table, Target, rate},
     servers::{CacheSetup, ClusterSetup, Server},
 };
@@ -26,7 +26,7 @@ const MEASUREMENT_TIME: Duration = Duration::from_secs(6);
 const STEPS: u32 = 24;
 const CREATORS: usize = 100;
 
-fn nodes(link: &Proxy, count: usize) -> Result<Vec<Server>> {
+fn nodes(link: &Link, count: usize) -> Result<Vec<Server>> {
     match count {
         1 => Ok(vec![Server::cache(&CacheSetup { source: link.address, ram: "4GiB", store: None, options: "" })?]),
         _ => Server::cluster(&ClusterSetup::new(link.address), &vec![4 << 30; count]),
@@ -65,8 +65,8 @@ pub(super) fn stream() -> Result<Part> {
     for delay in [20, 70, 200].map(Duration::from_millis) {
         let mut row = vec![format!("{} ms", delay.as_millis())];
         for count in [1, 3] {
-            let (link, received) = (Proxy::start(&[source.address])?, Cell::new(0));
-            link.configure(delay, LINK_RATE);
+            let (link, received) = (Link::to(&[source.address])?, Cell::new(0));
+            link.shape_replies(delay, LINK_RATE);
             let nodes = nodes(&link, count)?;
             let bytes_per_s = runtime.block_on(async {
                 let session = Session::open(&SessionOptions::new(nodes[0].address, "reader", 0, 0)).await?;
@@ -95,9 +95,9 @@ pub(super) fn creates() -> Result<Part> {
         let tree = Scratch::new(Path::new("/dev/shm"))?;
         std::fs::create_dir(tree.path().join("directory"))?;
         let source = Server::forebay(tree.path())?;
-        let (link, created) = (Proxy::start(&[source.address])?, Cell::new(0));
+        let (link, created) = (Link::to(&[source.address])?, Cell::new(0));
         let nodes = nodes(&link, count)?;
-        link.configure(Duration::from_millis(200), LINK_RATE);
+        link.shape_replies(Duration::from_millis(200), LINK_RATE);
         let creator = async |(client, node): (usize, &Server)| -> Result<()> {
             let session = Session::open(&SessionOptions::new(node.address, format!("client {client}"), 0, 0)).await?;
             let directory = putfh_of(&session, "directory").await?;

@@ -112,7 +112,7 @@ fn measure_jobs(options: &Options) -> Result<Part> {
     let mut samples = Vec::new();
     for &route in &options.through {
         for delay_ms in [0].into_iter().chain(options.delays.iter().copied()) {
-            lab.link.configure(Duration::from_millis(delay_ms), if delay_ms == 0 { 0 } else { LINK_RATE });
+            lab.link.shape_replies(Duration::from_millis(delay_ms), if delay_ms == 0 { 0 } else { LINK_RATE });
             let mut cache = lab.start(route, options)?;
             for &pass in route.passes(options) {
                 if pass != Pass::Cold && route.is_forebay() {
@@ -136,7 +136,7 @@ fn measure_jobs(options: &Options) -> Result<Part> {
                     samples.push(Sample { route, delay_ms, pass, job, seconds, traffic, profile });
                 })?;
             }
-            lab.link.configure(Duration::ZERO, 0);
+            lab.link.shape_replies(Duration::ZERO, 0);
         }
     }
     report::part(&samples, options)

@@ -12,9 +12,9 @@ use forebay_proto::nfs4::{
 use crate::{
     operations::{call, component, putfh_of},
     process::{Scratch, resident_bytes},
-    proxy::Proxy,
     report::{Part, Target},
     servers::{CacheSetup, Server},
+    traffic::CountingLink,
 };
 
 const NAMES: usize = 1_000_000;
@@ -52,7 +52,7 @@ pub(super) fn measure() -> Result<Part> {
     }
     std::thread::sleep(SETTLE);
     let source = Server::forebay(tree.path())?;
-    let link = Proxy::counting(&[source.address])?;
+    let link = CountingLink::to(&[source.address])?;
     let options = ",policy=read-mostly,metadata=1GiB";
     let node = Server::cache(&CacheSetup { source: link.address, ram: "4GiB", store: None, options })?;
     let (calls, bytes) = tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {

@@ -16,9 +16,9 @@ use serde::Serialize;
 use super::{ATTRIBUTE_TIMEOUT, Options, profile::Profile};
 use crate::{
     process::Scratch,
-    proxy::Proxy,
     report::Hue,
     servers::{CacheSetup, ClusterSetup, EXPORT, Fsal, GaneshaSetup, Server},
+    traffic::CountingLink,
 };
 
 /// Each pass is a new client.
@@ -118,7 +118,7 @@ impl Cache<'_> {
 
 /// NFS-Ganesha behind an emulated link, in a network namespace.
 pub(super) struct Lab {
-    pub(super) link: Proxy,
+    pub(super) link: CountingLink,
     _source: Server,
     pub(super) net: Net,
 }
@@ -138,7 +138,7 @@ impl Lab {
         lab::run(Command::new("nft").arg(rule)).context("apt-get install nftables")?;
         let setup = GaneshaSetup { fsal: Fsal::Vfs(tree.into()), has_grace: false, mount_port: Some(MOUNT_PORT) };
         let source = Server::ganesha(&setup)?;
-        Ok(Self { link: Proxy::counting(&[source.address])?, _source: source, net })
+        Ok(Self { link: CountingLink::to(&[source.address])?, _source: source, net })
     }
 
     pub(super) fn start(&self, route: Route, options: &Options) -> Result<Cache<'_>> {

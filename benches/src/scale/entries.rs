@@ -101,10 +101,10 @@ fn measure_in_subprocess(files: u64) -> Result<Results> {
     command.args(["known-files", "--files", &files.to_string()]);
     let mut process = ChildGuard::start(command, &dir.path().join("log"))?;
     loop {
-        if let Some(status) = process.try_wait()? {
-            ensure!(status.success(), "{files} files: {status}:\n{}", process.log());
-            return serde_json::from_str(process.log().trim())
-                .with_context(|| format!("cannot parse the child process's output: {}", process.log()));
+        if let Some(status) = process.0.exit_status() {
+            ensure!(status.success(), "{files} files: {status}:\n{}", process.0.log());
+            return serde_json::from_str(process.0.log().trim())
+                .with_context(|| format!("cannot parse the child process's output: {}", process.0.log()));
         }
         std::thread::sleep(Duration::from_millis(20));
     }

@@ -5,8 +5,8 @@
 use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_node::source::{
-    AccessMask, Credentials, FileAttributes, FileKind, NewObject, ObjectId, SetAttributes, SourceError, SourceFsid,
-    SourceHandle, SpaceAttributes, Time,
+    AccessMask, FileAttributes, FileKind, NewObject, ObjectId, SetAttributes, SourceError, SourceFsid, SourceHandle,
+    SpaceAttributes, Time,
     remote::{
         AttributeSource, Committed, CreateResult, DataRead, DirectoryChange, Health, LookupOptions, LookupResult,
         LookupTarget, ObjectInfo, Page, PageEntry, RemoteSource, RequestContext, WccData, Written,
@@ -265,6 +265,4 @@ impl RemoteSource for Synthetic {
 }
 
 /// Returns the credentials for all requests, those of root.
-pub fn user() -> Credentials {
-    Credentials { uid: 0, gid: 0, groups: [].into() }
-}
+pub use forebay_fixtures::superuser as user;

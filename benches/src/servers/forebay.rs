@@ -6,16 +6,22 @@ use std::{
     process::Command,
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::Result;
+use forebay_fixtures::process::{Serve as _, forebay_binary};
 
 use super::EXPORT;
 use crate::process::ChildGuard;
 
+fn serve(dir: &Path, listen: SocketAddr, admin: SocketAddr) -> Result<Command> {
+    let mut command = Command::new(forebay_binary()?);
+    command.serve(&dir.join("data"), listen, admin).arg("--lease-seconds=60");
+    Ok(command)
+}
+
 pub fn start(tree: &Path, dir: &Path, listen: SocketAddr, admin: SocketAddr, options: &[String]) -> Result<ChildGuard> {
-    let mut command = Command::new(binary()?);
-    command.args(["serve", "--listen", &listen.to_string(), "--admin", &admin.to_string(), "--lease-seconds", "60"]);
+    let mut command = serve(dir, listen, admin)?;
     command.arg("--export").arg(format!("{EXPORT}=file://{},rw,no_root_squash", tree.display()));
-    command.arg("--data-dir").arg(dir.join("data")).args(options);
+    command.args(options);
     ChildGuard::start(command, &dir.join("log"))
 }
 
@@ -42,10 +48,9 @@ fn cached_export(source: SocketAddr, options: &str) -> String {
 }
 
 pub fn start_cache(setup: &CacheSetup, dir: &Path, listen: SocketAddr, admin: SocketAddr) -> Result<ChildGuard> {
-    let mut command = Command::new(binary()?);
-    command.args(["serve", "--listen", &listen.to_string(), "--admin", &admin.to_string(), "--lease-seconds", "60"]);
+    let mut command = serve(dir, listen, admin)?;
     command.arg("--export").arg(cached_export(setup.source, setup.options));
-    command.arg("--data-dir").arg(dir.join("data")).args(["--ram-cache", setup.ram]);
+    command.args(["--ram-cache", setup.ram]);
     if let Some(store) = &setup.store {
         command.arg("--cache").arg(store).args(["--cache-size", "4GiB"]);
     }
@@ -83,19 +88,17 @@ pub struct ClusterNode {
     /// The address from which peers fetch chunks.
     pub peer: SocketAddr,
     /// All nodes' control addresses.
-    pub seeds: Vec<String>,
+    pub seeds: Vec<SocketAddr>,
 }
 
 pub fn start_node(node: &ClusterNode, dir: &Path, listen: SocketAddr, admin: SocketAddr) -> Result<ChildGuard> {
     let token = dir.join("token");
     std::fs::write(&token, "a token for measurements")?;
-    let mut command = Command::new(binary()?);
-    command.args(["serve", "--listen", &listen.to_string(), "--admin", &admin.to_string(), "--lease-seconds", "60"]);
+    let mut command = serve(dir, listen, admin)?;
     command.arg("--export").arg(cached_export(node.setup.source, node.setup.options));
-    command.arg("--data-dir").arg(dir.join("data")).args(["--ram-cache", &node.ram.to_string()]);
-    command.args(["--cluster", "bench", "--join", &node.seeds.join(",")]);
-    command.args(["--bootstrap-expect", &node.seeds.len().to_string()]).arg("--token-file").arg(token);
-    command.args(["--control", &node.control.to_string(), "--peer", &node.peer.to_string()]);
+    command.args(["--ram-cache", &node.ram.to_string()]);
+    command.member(node.control, node.peer, &node.seeds, Some(node.seeds.len()));
+    command.args(["--cluster=bench", "--token-file"]).arg(token);
     command.args(["--encrypt-chunks", &node.setup.encrypt.to_string()]);
     match &node.setup.backup_dir {
         Some(backup_dir) => {
@@ -107,25 +110,4 @@ pub fn start_node(node: &ClusterNode, dir: &Path, listen: SocketAddr, admin: Soc
         }
     }
     ChildGuard::start(command, &dir.join("log"))
-}
-
-/// `FOREBAY_BIN`, or the program beside this one, built if it is not there.
-pub fn binary() -> Result<PathBuf> {
-    if let Some(path) = std::env::var_os("FOREBAY_BIN") {
-        return Ok(path.into());
-    }
-    let executable = std::env::current_exe().context("finding this program")?;
-    let sibling = executable.with_file_name("forebay");
-    if !sibling.is_file() {
-        eprintln!("no forebay binary next to this program: building it");
-        let mut build = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-        build.args(["build", "--package", "forebay-node", "--bin", "forebay"]);
-        if !cfg!(debug_assertions) {
-            build.arg("--release");
-        }
-        if !build.status().context("running cargo")?.success() || !sibling.is_file() {
-            bail!("{} not found: build it in the workspace directory, or set FOREBAY_BIN", sibling.display());
-        }
-    }
-    Ok(sibling)
 }

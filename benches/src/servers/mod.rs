@@ -15,8 +15,8 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use forebay::ClusterNode;
+pub(crate) use forebay::RECOVERY_KEY;
 pub use forebay::{CacheSetup, ClusterSetup};
-pub(crate) use forebay::{RECOVERY_KEY, binary};
 pub use ganesha::{
     Fsal, GaneshaSetup, find as find_ganesha, find_proxy as find_ganesha_proxy, version as ganesha_version,
 };
@@ -91,7 +91,7 @@ impl Server {
     /// Starts Forebay on `tree`.
     ///
     /// # Errors
-    /// Fails if the binary is missing and cannot be built, or if it does not serve.
+    /// Fails if the binary is missing, or if it does not serve.
     pub fn forebay(tree: &Path) -> Result<Self> {
         Self::forebay_with(tree, Vec::new())
     }
@@ -136,7 +136,7 @@ impl Server {
     /// See [`Server::forebay`]. Also fails if the cluster does not form.
     pub fn cluster(setup: &ClusterSetup, ram: &[u64]) -> Result<Vec<Self>> {
         let controls = ram.iter().map(|_| free_address()).collect::<Result<Vec<_>>>()?;
-        let seeds: Vec<String> = controls.iter().map(SocketAddr::to_string).collect();
+        let seeds = controls.clone();
         let mut nodes = Vec::new();
         for (control, ram) in controls.into_iter().zip(ram) {
             let (seeds, peer) = (seeds.clone(), free_address()?);
@@ -177,7 +177,7 @@ impl Server {
 
     /// Returns the process ID, or 0 if the server was killed.
     pub fn pid(&self) -> u32 {
-        self.process.as_ref().map_or(0, ChildGuard::pid)
+        self.process.as_ref().map_or(0, |child| child.0.id())
     }
 
     /// Whether the server runs in the kernel, so that its process's CPU time is meaningless.
@@ -187,7 +187,7 @@ impl Server {
 
     /// The end of its log.
     pub fn log(&self) -> String {
-        self.process.as_ref().map(ChildGuard::log).unwrap_or_default()
+        self.process.as_ref().map(|child| child.0.log()).unwrap_or_default()
     }
 
     fn wait_until_ready(mut self) -> Result<Self> {
@@ -198,7 +198,7 @@ impl Server {
                 client.destroy()
             });
             let Err(error) = result else { return Ok(self) };
-            if let Some(status) = self.process.as_mut().map(ChildGuard::try_wait).transpose()?.flatten() {
+            if let Some(status) = self.process.as_mut().and_then(|child| child.0.exit_status()) {
                 bail!("{name} exited with {status} during startup:\n{}", self.log());
             }
             if started.elapsed() > START_TIMEOUT {

@@ -17,7 +17,7 @@ pub struct RandomRead {
     /// PUTFH and READ, up to the offset.
     body: Vec<u8>,
     pages: u64,
-    random: u64,
+    random: fastrand::Rng,
     /// The offset each slot reads.
     reading: Vec<u64>,
     verify: bool,
@@ -35,19 +35,10 @@ impl RandomRead {
         let mut body = encode(&[putfh(&file.handle), Op::Read(read)]);
         body.truncate(body.len() - 12);
         // Each connection has its own sequence, which is the same in every run.
-        let random = 0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(setup.share.0 + 1);
+        let random = fastrand::Rng::with_seed(setup.share.0);
         let reading = vec![0; setup.depth as usize];
         Ok(Self { handle: file.handle, stateid, body, pages, random, reading, verify: setup.verify })
     }
-}
-
-/// splitmix64's step and mix.
-fn random(state: &mut u64) -> u64 {
-    *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let mut mixed = *state;
-    mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    mixed ^ (mixed >> 31)
 }
 
 impl Workload for RandomRead {
@@ -60,7 +51,7 @@ impl Workload for RandomRead {
         if !may_start {
             return Issue::Nothing;
         }
-        let offset = random(&mut self.random) % self.pages * PAGE as u64;
+        let offset = self.random.u64(..self.pages) * PAGE as u64;
         self.reading[slot as usize] = offset;
         calls.send(slot, 2, &[&self.body, &offset.to_be_bytes(), &(PAGE as u32).to_be_bytes()]);
         Issue::Started

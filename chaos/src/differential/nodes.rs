@@ -1,14 +1,14 @@
 //! The nodes of a differential run: a standalone node and a cluster of three, side by side in front of one filer.
 
 use std::{
-    fs::{self, File},
+    fs,
     net::{Ipv4Addr, SocketAddr},
     path::Path,
-    process::{Child, Stdio},
     time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
+use forebay_fixtures::process::Process;
 
 use crate::lab::{
     in_namespace,
@@ -35,16 +35,9 @@ fn address(host: u8) -> Ipv4Addr {
 
 /// A process on its own emulated host. It is killed on drop.
 struct Node {
-    child: Child,
+    child: Process,
     host: u8,
     _namespace: Namespace,
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
 }
 
 pub(super) struct Nodes<'run> {
@@ -93,7 +86,7 @@ impl<'run> Nodes<'run> {
     /// Fails if a node has exited.
     pub(super) fn check_running(&mut self) -> Result<()> {
         for node in &mut self.running {
-            if let Some(status) = node.child.try_wait()? {
+            if let Some(status) = node.child.exit_status() {
                 let log = fs::read_to_string(self.dir.join(log_name(node.host))).unwrap_or_default();
                 bail!("the node at {} exited with {status}; its log:\n{log}", address(node.host));
             }
@@ -118,9 +111,7 @@ impl<'run> Nodes<'run> {
         command.arg("--data-dir").arg(self.dir.join(format!("data-{host}")));
         command.arg("--cache").arg(self.dir.join(format!("cache-{host}")));
         command.args(exports.iter().map(|export| format!("--export={export}")));
-        let log = File::create(self.dir.join(log_name(host)))?;
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        let child = command.spawn().with_context(|| format!("starting {command:?}"))?;
+        let child = Process::spawn(&mut command, &self.dir.join(log_name(host)))?;
         self.running.push(Node { child, host, _namespace: namespace });
         Ok(())
     }

@@ -8,10 +8,10 @@ use forebay_proto::nfs4::{
 };
 
 use super::{
+    cell::{Cell, RECORD, record_bytes, record_of},
     exports::Share,
     log::{Effect, Location, Mutation, NEVER, Observation},
-    model::{Cell, RECORD},
-    mount::{LockKind, Mount, Opened, compound, describe_ops, parse_opened, record_bytes, record_of},
+    mount::{LockKind, Mount, Opened, compound, describe_ops, parse_opened},
     world::{CONTESTED, DELEGATED, Files, PUBLISHED, STRIPED, WORK, World},
 };
 use crate::{

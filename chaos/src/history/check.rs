@@ -2,10 +2,12 @@
 
 use std::{collections::HashMap, ops::Range};
 
+use forebay_fixtures::model::{Model, Origin, Version};
+
 use super::{
+    cell::Cell,
     exports::Share,
     log::{Effect, Location, Log, Mutation, Observation},
-    model::{Cell, Model, Origin, Version},
 };
 
 /// Opens within this time share one revalidation.
@@ -92,10 +94,10 @@ impl<'a> Checker<'a> {
         let (mut oldest_match, mut missed) = (None, None);
         for index in (0..existed).rev() {
             let version = &versions[index];
-            if version.value(cell) == observation.value {
+            if cell.of(version) == observation.value {
                 oldest_match = Some(index);
             }
-            let is_change = index > 0 && versions[index - 1].value(cell) != version.value(cell);
+            let is_change = index > 0 && cell.of(&versions[index - 1]) != cell.of(version);
             if is_change
                 && let Some(rule) =
                     self.obligation(observation, version, observed.is_some_and(|observed| index <= observed))
@@ -105,11 +107,11 @@ impl<'a> Checker<'a> {
             }
         }
         let Some(index) = oldest_match else {
-            let was_ever = versions[..existed].iter().any(|version| version.value(cell) == observation.value);
+            let was_ever = versions[..existed].iter().any(|version| cell.of(version) == observation.value);
             let (rule, newer) =
                 missed.filter(|_| was_ever).map_or(("no wrong byte", None), |(rule, newer)| (rule, Some(newer)));
             let expected = newer.map_or("which the source never had".into(), |newer| {
-                format!("but it was {:?} since {:.3} s ({:?})", newer.value(cell), seconds(newer.at_us), newer.origin)
+                format!("but it was {:?} since {:.3} s ({:?})", cell.of(newer), seconds(newer.at_us), newer.origin)
             });
             let (client, started) = (&observation.client, seconds(observation.during_us.start));
             let detail = format!("{client} got {:?} in a call from {started:.3} s, {expected}", observation.value);
@@ -174,7 +176,7 @@ impl<'a> Checker<'a> {
         let explains = |mutation: &Mutation, version: &Version| {
             let is_buffered = matches!(mutation.effect, Effect::Buffered(_));
             let is_in_time = mutation.during_us.contains(&version.at_us) || is_buffered;
-            is_in_time && version.origin == Origin::Cache && version.value(&mutation.location.cell) == value(mutation)
+            is_in_time && version.origin == Origin::Cache && mutation.location.cell.of(version) == value(mutation)
         };
         for pair in versions.windows(2) {
             let is_write = pair[1].origin == Origin::Cache && pair[0].content != pair[1].content;
@@ -191,7 +193,7 @@ impl<'a> Checker<'a> {
             }
         }
         let mut later = versions.iter().filter(|version| version.at_us >= last.during_us.start);
-        let final_value = versions.last().and_then(|version| version.value(&last.location.cell));
+        let final_value = versions.last().and_then(|version| last.location.cell.of(version));
         if last.is_acknowledged && later.all(|version| version.origin == Origin::Cache) && final_value != value(last) {
             let detail = format!("the source ends with {final_value:?} after {:?} by {}", last.effect, last.client);
             self.report(last.during_us.end, "no lost write", &last.location, detail);
@@ -207,7 +209,7 @@ impl<'a> Checker<'a> {
         for lock in granted {
             let cell = &lock.location.cell;
             let is_creation = |pair: &&[Version]| {
-                let is_new = pair[0].value(cell).is_none() && pair[1].value(cell).is_some();
+                let is_new = cell.of(&pair[0]).is_none() && cell.of(&pair[1]).is_some();
                 lock.during_us.contains(&pair[1].at_us) && is_new && !claimed.contains(&(cell, pair[1].at_us))
             };
             match self.versions(&lock.location).windows(2).find(is_creation) {
@@ -225,10 +227,9 @@ impl<'a> Checker<'a> {
 mod tests {
     use std::time::Duration;
 
-    use super::{
-        super::model::{ChangeContext, Content, ROOT},
-        *,
-    };
+    use forebay_fixtures::model::{ChangeContext, Content, ROOT};
+
+    use super::{super::cell::record_bytes, *};
 
     const SECOND: u64 = 1_000_000;
     const FILE: u64 = 2;
@@ -243,10 +244,15 @@ mod tests {
 
     /// A file whose record is 1, and becomes the given stamps at the given seconds.
     fn model(writes: &[(u64, Origin, u64)]) -> [Model; 1] {
-        let mut model = Model::new(Duration::ZERO);
-        model.create(at(0, Origin::Outside), ROOT, "file", Content::File { size: 8, records: [(0, 1)].into() });
+        let mut model = Model::with_history(Duration::ZERO);
+        model.create(
+            at(0, Origin::Outside),
+            ROOT,
+            "file",
+            Content::File { size: 8, extents: [(0, record_bytes(1))].into() },
+        );
         for (second, origin, stamp) in writes {
-            model.change(at(*second, *origin), FILE, |content| content.write(0, *stamp));
+            model.change(at(*second, *origin), FILE, |content| content.write(0, record_bytes(*stamp)));
         }
         [model]
     }

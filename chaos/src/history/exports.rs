@@ -39,7 +39,7 @@ impl Share {
     }
 
     /// The node's `--export` argument. Stale serving is off, so that the guarantees hold during faults too.
-    /// Prefetching is always on. Odd seeds disable read-ahead, so that clients' own READs fetch more chunks.
+    /// Prefetching is always on. Even seeds disable read-ahead, so that clients' own READs fetch more chunks.
     pub(super) fn argument(self, filer: Ipv4Addr, seed: u64) -> String {
         let (path, timeout) = (self.path(), ATTRIBUTE_TIMEOUT.as_secs());
         let source = match self {
@@ -51,7 +51,7 @@ impl Share {
             }
             Self::Scratch => format!("nfs://{filer}:{NFS4_PORT}{path},policy=scratch"),
         };
-        let read_ahead = if seed % 2 == 1 { ",readahead=0" } else { "" };
+        let read_ahead = if seed.is_multiple_of(2) { ",readahead=0" } else { "" };
         format!(
             "--export={path}={source}{read_ahead},no_root_squash,serve_stale=0,on_partition=refuse,timeout=3s,atime=off"
         )

@@ -98,7 +98,7 @@ impl Faults<'_, '_> {
     fn set_path(&self, change: impl FnOnce(&mut Path)) {
         let mut path = Path { delay: NORMAL_DELAY, ..Path::default() };
         change(&mut path);
-        self.filer.path.send_replace(path);
+        self.filer.set_path(path);
     }
 
     fn inject(&mut self, kind: Kind, node: usize) -> Result<()> {

@@ -2,13 +2,16 @@
 //! lose replies, or deliver requests long after their sender has gone.
 
 use std::{
-    io,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr},
     sync::Arc,
     time::Duration,
 };
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
+use forebay_fixtures::{
+    link::{Link, Shape},
+    model::ModelVolume,
+};
 use forebay_meta::{MetadataStore, state::Identity};
 use forebay_node::{
     admin::metrics::NfsMetrics,
@@ -18,26 +21,11 @@ use forebay_node::{
     source::volume::Volume,
 };
 use parking_lot::Mutex;
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::{
-        TcpListener, TcpStream,
-        tcp::{OwnedReadHalf, OwnedWriteHalf},
-    },
-    runtime::Runtime,
-    sync::{mpsc, watch},
-    time::sleep,
-};
+use tokio::{runtime::Runtime, time::sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::{
-    exports::{NFS3_PORT, NFS4_PORT, Share},
-    volume::ModelVolume,
-};
+use super::exports::{NFS3_PORT, NFS4_PORT, Share};
 use crate::lab::namespace;
-
-/// The path forwards at most this much per delay and connection.
-const SEGMENT_BYTES: usize = 256 << 10;
 
 /// The state of the network path.
 #[derive(Clone, Copy, Debug, Default)]
@@ -50,19 +38,14 @@ pub(super) struct Path {
     pub(super) delayed_node: Option<IpAddr>,
 }
 
-/// One run of the server. Its connections end with it.
-#[derive(Clone, Debug)]
-struct Incarnation {
-    address: SocketAddr,
-    shutdown: CancellationToken,
-}
-
 #[derive(Debug)]
 pub(super) struct Filer {
-    pub(super) path: watch::Sender<Path>,
+    /// For NFSv4 and NFSv3.
+    links: [Link; 2],
     volumes: Vec<Arc<ModelVolume>>,
     store: MetadataStore,
-    current: Arc<Mutex<Option<Incarnation>>>,
+    /// Ends the current run of the server.
+    shutdown: Mutex<CancellationToken>,
     /// One thread, so that a task on it never runs in the middle of a COMPOUND.
     pub(super) runtime: Runtime,
 }
@@ -77,21 +60,31 @@ impl Filer {
             .on_thread_start(move || namespace::enter(&namespace).expect("the network outlives the filer"))
             .build()?;
         let store = MetadataStore::in_memory(Identity { cluster: "filer".into(), handle_key: [7; 16] });
-        let filer = Self { path: watch::Sender::default(), volumes, store, current: Arc::default(), runtime };
+        let link = |port| runtime.spawn(async move { Link::at((Ipv4Addr::UNSPECIFIED, port).into(), &[]) });
+        let links = [runtime.block_on(link(NFS4_PORT))??, runtime.block_on(link(NFS3_PORT))??];
+        let filer = Self { links, volumes, store, shutdown: Mutex::default(), runtime };
         filer.restart()?;
-        for port in [NFS4_PORT, NFS3_PORT] {
-            let listener = filer.runtime.spawn(TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)));
-            let listener = filer.runtime.block_on(listener)?.context("the filer cannot listen")?;
-            filer.runtime.spawn(accept(listener, port == NFS4_PORT, filer.current.clone(), filer.path.subscribe()));
-        }
         Ok(filer)
+    }
+
+    pub(super) fn set_path(&self, path: Path) {
+        for (link, blocked_client) in self.links.iter().zip([path.delayed_node, None]) {
+            let shape = Shape { delay: path.delay, ..Shape::default() };
+            link.shape(|calls, replies| {
+                *calls = Shape { is_blocked: path.blocks_requests, blocked_client, ..shape };
+                *replies = Shape { is_blocked: path.blocks_replies, ..shape };
+            });
+        }
     }
 
     /// Replaces the server by one that has no sessions and no cached replies.
     pub(super) fn restart(&self) -> Result<()> {
-        if let Some(old) = self.current.lock().take() {
-            old.shutdown.cancel();
+        for link in &self.links {
+            link.set_servers(&[]);
+            link.cut();
         }
+        let shutdown = CancellationToken::new();
+        std::mem::replace(&mut *self.shutdown.lock(), shutdown.clone()).cancel();
         let export = |(share, volume): (&Share, &Arc<ModelVolume>)| {
             let options = ExportOptions { squash: Squash::None, sync: false, ..ExportOptions::default() };
             Export::new(
@@ -106,82 +99,18 @@ impl Filer {
             let options = ServerOptions { grace: Duration::from_secs(1), ..ServerOptions::default() };
             let server = Arc::new(Server::start(exports, store, options, Arc::new(NfsMetrics::new())).await?);
             let socket = listener::bind((Ipv4Addr::LOCALHOST, 0).into())?;
-            let incarnation = Incarnation { address: socket.local_addr()?, shutdown: CancellationToken::new() };
-            tokio::spawn(listener::serve(server.clone(), socket, incarnation.shutdown.clone()));
-            tokio::spawn(incarnation.shutdown.clone().run_until_cancelled_owned(async move {
+            let address = socket.local_addr()?;
+            tokio::spawn(listener::serve(server.clone(), socket, shutdown.clone()));
+            tokio::spawn(shutdown.run_until_cancelled_owned(async move {
                 loop {
                     sleep(Duration::from_millis(200)).await;
                     server.tick().await;
                 }
             }));
-            anyhow::Ok(incarnation)
+            anyhow::Ok(address)
         };
-        let incarnation = self.runtime.block_on(self.runtime.spawn(start))??;
-        *self.current.lock() = Some(incarnation);
+        let address = self.runtime.block_on(self.runtime.spawn(start))??;
+        self.links.iter().for_each(|link| link.set_servers(&[address]));
         Ok(())
     }
-}
-
-async fn accept(
-    listener: TcpListener,
-    is_nfs4: bool,
-    current: Arc<Mutex<Option<Incarnation>>>,
-    path: watch::Receiver<Path>,
-) {
-    while let Ok((node, address)) = listener.accept().await {
-        let Some(Incarnation { address: server, shutdown }) = current.lock().clone() else { continue };
-        let delayable = is_nfs4.then_some(address.ip());
-        tokio::spawn(shutdown.run_until_cancelled_owned(forward(node, server, delayable, path.clone())));
-    }
-}
-
-async fn forward(
-    node: TcpStream,
-    server: SocketAddr,
-    delayable: Option<IpAddr>,
-    path: watch::Receiver<Path>,
-) -> io::Result<()> {
-    let server = TcpStream::connect(server).await?;
-    node.set_nodelay(true)?;
-    server.set_nodelay(true)?;
-    let ((from_node, to_node), (from_server, to_server)) = (node.into_split(), server.into_split());
-    let blocks_requests = |path: &Path| path.blocks_requests || delayable.is_some() && path.delayed_node == delayable;
-    tokio::join!(
-        pump(from_node, to_server, path.clone(), blocks_requests),
-        pump(from_server, to_node, path, |path| path.blocks_replies)
-    );
-    Ok(())
-}
-
-/// Forwards one direction. Data already read is delivered even if the sender disconnects.
-async fn pump(
-    mut from: OwnedReadHalf,
-    mut to: OwnedWriteHalf,
-    mut path: watch::Receiver<Path>,
-    is_blocked: impl Fn(&Path) -> bool,
-) {
-    let (sender, mut segments) = mpsc::unbounded_channel();
-    let receive = async move {
-        loop {
-            let mut segment = Vec::with_capacity(SEGMENT_BYTES);
-            if from.read_buf(&mut segment).await.unwrap_or(0) == 0 || sender.send(segment).is_err() {
-                return;
-            }
-        }
-    };
-    let deliver = async move {
-        while let Some(mut segment) = segments.recv().await {
-            let delay = path.borrow().delay;
-            sleep(delay).await;
-            while segment.len() < SEGMENT_BYTES
-                && let Ok(more) = segments.try_recv()
-            {
-                segment.extend(more);
-            }
-            if path.wait_for(|path| !is_blocked(path)).await.is_err() || to.write_all(&segment).await.is_err() {
-                return;
-            }
-        }
-    };
-    tokio::join!(receive, deliver);
 }

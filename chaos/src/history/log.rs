@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::{exports::Share, model::Cell};
+use super::{cell::Cell, exports::Share};
 
 /// The end of a call that was never answered.
 pub(super) const NEVER: u64 = u64::MAX;

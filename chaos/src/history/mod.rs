@@ -5,16 +5,15 @@
 //! saw, and everything that happened at the source, is checked against the guarantees.
 
 mod agents;
+mod cell;
 mod check;
 mod exports;
 mod faults;
 mod filer;
 mod log;
-mod model;
 mod mount;
 mod out_of_band;
 mod roles;
-mod volume;
 mod world;
 
 use std::{
@@ -25,7 +24,6 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-pub use check::Violation;
 
 use self::{exports::Share, faults::Faults, filer::Filer, log::Effect, world::World};
 use crate::{
@@ -36,6 +34,8 @@ use crate::{
     },
     random::Random,
 };
+
+pub use check::Violation;
 
 /// After the last fault, every client must finish its call within this time.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);

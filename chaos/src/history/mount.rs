@@ -2,14 +2,13 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::Bytes;
+use forebay_fixtures::ops::{create_how, link};
 use forebay_proto::{
     nfs3::{self, Procedure},
     nfs4::{
         Attr, Attributes, FileHandle, Op, OpReply, StableHow, Stateid, Status, open,
         ops::{
-            link::LinkArgs,
-            open::{CreateHow, ExclusiveCreate, OpenArgs, OpenClaim, OpenHow},
+            open::{CreateHow, ExclusiveCreate},
             setattr::SetAttrArgs,
         },
     },
@@ -17,7 +16,7 @@ use forebay_proto::{
     xdr::{List, Opaque, Reader, Xdr},
 };
 
-use super::model::RECORD;
+use super::cell::{RECORD, record_bytes, record_of};
 use crate::{
     record::Recorder,
     workload::{ConnectOptions, callbacks::Callbacks, client::Client, ops, transport::Transport},
@@ -91,15 +90,6 @@ fn v4(handle: nfs3::FileHandle) -> FileHandle {
 
 fn dir_op(directory: &FileHandle, name: &str) -> nfs3::DirOpArgs {
     nfs3::DirOpArgs { directory: v3(directory), name: Opaque::new(name.to_owned()).unwrap_or_default() }
-}
-
-pub(super) fn record_bytes(stamp: u64) -> Bytes {
-    Bytes::copy_from_slice(&stamp.to_be_bytes())
-}
-
-/// Decodes a record. Returns `None` for a short read at the end of the file.
-pub(super) fn record_of(data: &[u8]) -> Option<u64> {
-    data.try_into().ok().map(u64::from_be_bytes)
 }
 
 /// Sends a COMPOUND, retrying after NFS4ERR_DELAY and failovers.
@@ -246,28 +236,14 @@ impl Mount {
         };
         let ops = match kind {
             LockKind::Mkdir => vec![ops::putfh(directory), ops::mkdir(name)],
-            LockKind::Link => {
-                vec![
-                    ops::putfh(link_target),
-                    Op::SaveFh(()),
-                    ops::putfh(directory),
-                    Op::Link(LinkArgs { name: ops::component(name) }),
-                ]
-            }
+            LockKind::Link => vec![ops::putfh(link_target), Op::SaveFh(()), ops::putfh(directory), link(name)],
             LockKind::Exclusive => {
                 let how = CreateHow::Exclusive41(ExclusiveCreate {
                     verifier: verifier.to_be_bytes(),
                     attributes: Default::default(),
                 });
-                let create = OpenArgs {
-                    seqid: 0,
-                    share_access: open::ACCESS_WRITE | open::WANT_NO_DELEG,
-                    share_deny: 0,
-                    owner: ops::state_owner("lock"),
-                    how: OpenHow::Create(how),
-                    claim: OpenClaim::Null(ops::component(name)),
-                };
-                vec![ops::putfh(directory), Op::Open(create), ops::close(Stateid::CURRENT)]
+                let create = create_how("lock", name, open::ACCESS_WRITE | open::WANT_NO_DELEG, how);
+                vec![ops::putfh(directory), create, ops::close(Stateid::CURRENT)]
             }
         };
         compound(client, ops).await.map(drop)

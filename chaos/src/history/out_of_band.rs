@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use forebay_fixtures::model::Origin;
 use tokio::runtime::Runtime;
 
 use super::{
+    cell::{RECORD, record_bytes},
     exports::Share,
-    model::{Content, Origin, RECORD},
     world::{CHUNKED, CONTESTED, DELEGATED, Files, SHARED, STRIPED, WORK, World},
 };
 use crate::random::Random;
@@ -43,7 +44,7 @@ async fn rewrite(world: Arc<World>, files: Files, number: u64, mut random: Rando
         let end = size.next_multiple_of(files.stride);
         match random.below(6) {
             0 if end <= files.slots * files.stride => {
-                model.change(context, file, |content| content.write(end, world.stamp()))
+                model.change(context, file, |content| content.write(end, record_bytes(world.stamp())))
             }
             1 => model.change(context, file, |content| content.truncate((1 + random.below(2)) * files.stride + RECORD)),
             2 if files.stride == RECORD => drop(model.create(context, directory, &files.file(number), fresh)),
@@ -70,7 +71,7 @@ async fn overwrite(world: Arc<World>, files: Files, number: u64, mut random: Ran
 async fn race_writes(world: Arc<World>, number: u64, mut random: Random) {
     let (volume, file) = (world.volume(CONTESTED.share), inode_of(&world, &CONTESTED, number));
     while world.pause(&mut random, 3_000..12_000).await {
-        volume.model.lock().inode_mut(file).racing_write = Some((RECORD, world.stamp()));
+        volume.model.lock().inode_mut(file).racing_write = Some((RECORD, record_bytes(world.stamp())));
         world.pause(&mut random, 9_000..9_001).await;
     }
 }
@@ -89,8 +90,7 @@ async fn remove_abandoned_locks(world: Arc<World>, share: Share, mut random: Ran
     let (volume, locks) = (world.volume(share), world.directory(share, "locks"));
     while world.pause(&mut random, 1_000..2_000).await {
         let (mut model, context) = (volume.model.lock(), volume.context(Origin::Outside));
-        let Content::Directory(names) = model.inode(locks).current().content.clone() else { return };
-        for (name, inode) in names.iter().filter(|(name, _)| name.starts_with("lock")) {
+        for (name, inode) in model.content(locks).entries().iter().filter(|(name, _)| name.starts_with("lock")) {
             if model.inode(*inode).current().at_us + ABANDONED_LOCK_US < context.at_us {
                 model.bind(context, locks, &[(name, None)]);
             }

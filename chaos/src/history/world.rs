@@ -9,14 +9,14 @@ use std::{
     time::Duration,
 };
 
+use forebay_fixtures::model::{Content, Model, ModelVolume, Origin, ROOT};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    cell::{RECORD, record_bytes},
     exports::Share,
     log::Log,
-    model::{Content, Model, Origin, RECORD, ROOT},
-    volume::ModelVolume,
 };
 use crate::{random::Random, record::Recorder};
 
@@ -82,7 +82,7 @@ impl World {
     pub(super) fn new() -> Self {
         let clock = Arc::new(Recorder::default());
         let volume = |share: &Share| {
-            Arc::new(ModelVolume { model: Mutex::new(Model::new(share.clock_tick())), clock: clock.clone() })
+            Arc::new(ModelVolume { model: Mutex::new(Model::with_history(share.clock_tick())), began: clock.started })
         };
         let volumes = Share::ALL.iter().map(volume).collect();
         let world = Self {
@@ -135,7 +135,7 @@ impl World {
     /// A whole file of new records.
     pub(super) fn content(&self, files: &Files) -> Content {
         let mut content = Content::EMPTY_FILE;
-        (0..files.slots).for_each(|slot| content.write(slot * files.stride, self.stamp()));
+        (0..files.slots).for_each(|slot| content.write(slot * files.stride, record_bytes(self.stamp())));
         content
     }
 

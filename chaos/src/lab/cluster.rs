@@ -12,14 +12,15 @@
 //! that lives as long as the cluster.
 
 use std::{
-    fs::{self, File},
+    fs,
     net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4},
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::Command,
     time::{Duration, Instant, SystemTime},
 };
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
+use forebay_fixtures::process::{Process, Serve as _};
 
 use super::{
     address_monitor::AddressMonitor,
@@ -32,7 +33,6 @@ use super::{
     net::{BRIDGE, Net},
     run,
     server::forebay_binary,
-    signal_group,
 };
 
 mod status;
@@ -116,7 +116,7 @@ impl Default for Options {
 /// An emulated host and its process, if running.
 #[derive(Debug)]
 struct Machine {
-    child: Option<Child>,
+    child: Option<Process>,
     /// The metadata service, which delivers Spot notices.
     imds: Option<Imds>,
     namespace: Namespace,
@@ -126,22 +126,7 @@ struct Machine {
 
 impl Machine {
     fn signal(&self, signal: libc::c_int) {
-        if let Some(child) = &self.child {
-            signal_group(child.id(), signal);
-        }
-    }
-
-    fn kill(&mut self) {
-        self.signal(libc::SIGKILL);
-        if let Some(mut child) = self.child.take() {
-            let _ = child.wait();
-        }
-    }
-}
-
-impl Drop for Machine {
-    fn drop(&mut self) {
-        self.kill();
+        self.child.iter().for_each(|child| child.signal(signal));
     }
 }
 
@@ -183,16 +168,8 @@ impl<'net> Cluster<'net> {
         let pool = options.frontend.pool();
         let monitor = (!pool.is_empty()).then(|| AddressMonitor::start(pool.to_vec()));
         if pool.iter().any(IpAddr::is_ipv6) {
-            run(Command::new("ip").args([
-                "-n",
-                net.name(),
-                "addr",
-                "add",
-                "fd72::1/64",
-                "dev",
-                NODES_BRIDGE,
-                "nodad",
-            ]))?;
+            let gateway = ["addr", "add", "fd72::1/64", "dev", NODES_BRIDGE, "nodad"];
+            run(Command::new("ip").args(["-n", net.name()]).args(gateway))?;
         }
         let dir =
             tempfile::Builder::new().prefix("forebay-fleet-").tempdir().context("creating the cluster's directory")?;
@@ -339,21 +316,16 @@ impl<'net> Cluster<'net> {
     /// Adds a node's listen addresses, seeds and bootstrap options.
     fn add_cluster_arguments(&self, node: usize, command: &mut Command) {
         let address = node_address(node);
-        let seeds: Vec<String> =
-            (0..self.options.nodes).map(|seed| format!("{}:{CONTROL_PORT}", node_address(seed))).collect();
+        let seeds: Vec<_> = (0..self.options.nodes).map(|seed| (node_address(seed), CONTROL_PORT).into()).collect();
         command.args(self.monitor.is_none().then(|| format!("--listen={address}:{NFS_PORT}")));
-        for (flag, port) in [("admin", ADMIN_PORT), ("control", CONTROL_PORT), ("peer", PEER_PORT)] {
-            command.arg(format!("--{flag}={address}:{port}"));
-        }
-        command.arg(format!("--join={}", seeds.join(",")));
-        if node < self.options.nodes {
-            command.arg(format!("--bootstrap-expect={}", self.options.nodes));
-        }
+        command.arg(format!("--admin={address}:{ADMIN_PORT}"));
+        let expect = Some(self.options.nodes).filter(|nodes| node < *nodes);
+        command.member((address, CONTROL_PORT).into(), (address, PEER_PORT).into(), &seeds, expect);
     }
 
     /// Kills a node with SIGKILL.
     pub fn kill_node(&mut self, node: usize) {
-        self.nodes[node].kill();
+        self.nodes[node].child = None;
     }
 
     /// Sends a node a signal: SIGSTOP, SIGCONT, SIGTERM.
@@ -390,17 +362,10 @@ impl<'net> Cluster<'net> {
     /// Fails if the exit status is not 0, or if `timeout` passes, in which case the node is killed.
     pub fn wait_for_exit(&mut self, node: usize, timeout: Duration) -> Result<Duration> {
         let started = Instant::now();
-        let child = self.nodes[node].child.as_mut().context("the node is not running")?;
-        while started.elapsed() < timeout {
-            if let Some(status) = child.try_wait()? {
-                self.nodes[node].child = None;
-                ensure!(status.success(), "node {node} exited with {status}; its log:\n{}", self.log(node));
-                return Ok(started.elapsed());
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        self.nodes[node].kill();
-        bail!("node {node} did not exit within {timeout:?}");
+        let status = self.nodes[node].child.take().context("the node is not running")?.wait(timeout);
+        let status = status.with_context(|| format!("node {node} did not exit within {timeout:?}"))?;
+        ensure!(status.success(), "node {node} exited with {status}; its log:\n{}", self.log(node));
+        Ok(started.elapsed())
     }
 
     /// Gives a stopped node empty disks.
@@ -459,8 +424,7 @@ impl<'net> Cluster<'net> {
     /// Fails if the source does not serve in time.
     pub fn start_source(&mut self) -> Result<()> {
         let mut command = in_namespace(self.source.namespace.name(), &self.binary);
-        command.arg("serve").arg(format!("--listen={SOURCE}:{NFS_PORT}")).arg(format!("--admin={SOURCE}:{ADMIN_PORT}"));
-        command.arg("--data-dir").arg(self.dir.path().join("source"));
+        command.serve(&self.dir.path().join("source"), (SOURCE, NFS_PORT).into(), (SOURCE, ADMIN_PORT).into());
         let tree = self.tree();
         command.arg(format!("--export=/data=file://{},no_root_squash,backup=visible", tree.display()));
         command.args(["--lease-seconds=10", "--grace-seconds=5"]);
@@ -469,7 +433,7 @@ impl<'net> Cluster<'net> {
     }
 
     pub fn kill_source(&mut self) {
-        self.source.kill();
+        self.source.child = None;
     }
 
     /// Sends the source a signal.
@@ -487,12 +451,11 @@ impl<'net> Cluster<'net> {
         self.binary = binary;
     }
 
-    fn spawn(&self, mut command: Command, name: &str) -> Result<Child> {
-        let log = File::options().create(true).append(true).open(self.dir.path().join(format!("{name}.log")))?;
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).env("FOREBAY_LOG", "info");
+    fn spawn(&self, mut command: Command, name: &str) -> Result<Process> {
+        command.env("FOREBAY_LOG", "info");
         // A variable, because a node of an earlier release would refuse the flag.
         command.env("FOREBAY_REBALANCE", if self.monitor.is_some() { "auto" } else { "on" });
-        command.spawn().with_context(|| format!("starting {command:?}"))
+        Ok(Process::spawn(&mut command, &self.dir.path().join(format!("{name}.log")))?)
     }
 }
 

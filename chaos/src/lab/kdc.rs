@@ -98,12 +98,12 @@ impl Kdc {
     }
 }
 
-/// Reruns this executable's ignored tests in a new realm with these keytabs, each given as a name and its principals. A
+/// Runs this executable's ignored tests that match `filter` in a new realm with these keytabs, each given as a name and its principals. A
 /// child process is needed because a process reads `KRB5_CONFIG` only once. Tests locate the keytabs with [`keytab`].
 ///
 /// # Errors
 /// Fails if the realm cannot be created or a test fails.
-pub fn run_ignored_tests(keytabs: &[(&str, &[&str])]) -> io::Result<()> {
+pub fn run_ignored_tests(filter: &str, keytabs: &[(&str, &[&str])]) -> io::Result<()> {
     let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
     let kdc = Kdc::start(&|program| Command::new(program), address)?;
     kdc.wait(address)?;
@@ -111,7 +111,7 @@ pub fn run_ignored_tests(keytabs: &[(&str, &[&str])]) -> io::Result<()> {
         kdc.keytab(name, principals)?;
     }
     let mut tests = Command::new(std::env::current_exe()?);
-    tests.args(["--ignored", "--nocapture"]).env("KRB5_CONFIG", kdc.config()).env(KEYTABS, kdc.dir.path());
+    tests.args(["--ignored", "--nocapture", filter]).env("KRB5_CONFIG", kdc.config()).env(KEYTABS, kdc.dir.path());
     if tests.status()?.success() { Ok(()) } else { Err(io::Error::other("a test in the realm has failed")) }
 }
 

@@ -23,7 +23,6 @@ mod package_cache;
 pub mod packet_capture;
 mod reset;
 pub mod server;
-pub mod switch;
 pub mod tls;
 pub mod traffic_counter;
 

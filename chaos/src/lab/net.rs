@@ -3,13 +3,18 @@
 //! The namespace has no external route. Every test uses the same addresses, which is safe because no two tests share a
 //! namespace.
 
-use super::{namespace::enter, next_id, require, run};
+use std::{
+    io::{Read, Write},
+    net::{Ipv4Addr, SocketAddr, TcpStream},
+    process::Command,
+    sync::atomic::{AtomicU8, Ordering},
+    time::Duration,
+};
+
 use anyhow::{Context, Result, ensure};
-use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
-use std::process::Command;
-use std::sync::atomic::{AtomicU8, Ordering};
-use std::time::Duration;
+use forebay_fixtures::link::Link;
+
+use super::{namespace::enter, next_id, require, run};
 
 /// The bridge's name inside the namespace.
 pub const BRIDGE: &str = "lab0";
@@ -53,6 +58,18 @@ impl Net {
     /// The address servers listen on.
     pub fn server_address(&self) -> Ipv4Addr {
         Ipv4Addr::new(10, 71, 0, 1)
+    }
+
+    /// Starts a link to `server` on the server address.
+    ///
+    /// # Errors
+    /// Fails if it cannot listen in this network.
+    pub fn link_to(&self, server: SocketAddr) -> Result<Link> {
+        let start = || {
+            super::namespace::enter(self.name())?;
+            Ok(Link::at((self.server_address(), 0).into(), &[server])?)
+        };
+        std::thread::scope(|scope| scope.spawn(start).join().expect("starting a link does not panic"))
     }
 
     /// Extra addresses of the namespace, for servers that clients must distinguish.

@@ -7,17 +7,21 @@
 
 use std::{
     fmt::Write as _,
-    fs::{self, OpenOptions},
+    fs,
     io::{Read, Write},
     net::{Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
-    process::{Child, ExitStatus, Stdio},
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
+pub use forebay_fixtures::process::forebay_binary;
+use forebay_fixtures::{
+    HANG_TIMEOUT,
+    process::{Process, Serve as _},
+};
 
-use super::{in_namespace, net::Net, require, signal_group};
+use super::{in_namespace, net::Net, require};
 
 /// The admin port inside the namespace, whose loopback no other test shares.
 const ADMIN: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 9649);
@@ -29,10 +33,6 @@ const MOUNT_PORT: u16 = 12048;
 pub const NODES: usize = 3;
 const CONTROL_PORT: u16 = 2051;
 const PEER_PORT: u16 = 2050;
-/// How long a server may take from its start until it serves.
-const START_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a server may take to drain after SIGTERM.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Where a cluster's node is, on the namespace's loopback.
@@ -92,10 +92,9 @@ pub struct Server<'net> {
     kind: Kind,
     exports: Vec<Export>,
     lease_seconds: u32,
-    dir: tempfile::TempDir,
-    child: Option<Child>,
+    child: Option<Process>,
     source_kind: Behind,
-    source: Option<Child>,
+    source: Option<Process>,
     /// Extra options for each export, such as `policy=strict`.
     cache_options: &'static str,
     /// Extra command-line arguments for Forebay.
@@ -103,14 +102,16 @@ pub struct Server<'net> {
     /// The server's index in a cluster of [`NODES`] nodes, or `None` if standalone.
     index: Option<usize>,
     /// The cluster's other nodes.
-    peers: Vec<Child>,
+    peers: Vec<Process>,
+    /// Last, so that it is removed after the processes have ended.
+    dir: tempfile::TempDir,
 }
 
 impl<'net> Server<'net> {
     /// Starts the kind of server that the environment selects, and waits until it serves.
     ///
     /// # Errors
-    /// Fails if the program is missing, exits, or does not serve within 20 s. The error includes its log.
+    /// Fails if the program is missing, exits, or does not serve in time. The error includes its log.
     pub fn start(net: &'net Net, exports: Vec<Export>, lease_seconds: u32) -> Result<Server<'net>> {
         Self::start_behind(net, exports, lease_seconds, Behind::Directories, "")
     }
@@ -190,7 +191,7 @@ impl<'net> Server<'net> {
         for peer in (0..NODES).filter(|peer| *peer > index) {
             server.launch_peer(peer)?;
         }
-        server.wait_until_serving(&mut main)?;
+        wait_until(&mut main, || server.is_serving())?;
         server.child = Some(main);
         server.wait_for_ring()?;
         Ok(server)
@@ -235,27 +236,24 @@ impl<'net> Server<'net> {
     }
 
     fn launch_peer(&mut self, peer: usize) -> Result<()> {
-        let log = OpenOptions::new().create(true).append(true).open(self.dir.path().join(format!("log-{peer}")))?;
         let admin = SocketAddr::from((node_address(peer), ADMIN.port()));
         // Listen on all addresses, because clients treat servers with the same IP address as one, whatever the port.
         let listen = SocketAddr::from((Ipv4Addr::UNSPECIFIED, self.nfs_address_of(peer).port()));
         let mut command = self.forebay_at(listen, admin, &format!("data-{peer}"))?;
         self.add_cluster_arguments(&mut command, peer);
         command.args(["--advertise", &node_address(peer).to_string()]);
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        self.peers.push(command.spawn().with_context(|| format!("starting {command:?}"))?);
+        self.peers.push(Process::spawn(&mut command, &self.dir.path().join(format!("log-{peer}")))?);
         Ok(())
     }
 
     fn add_cluster_arguments(&self, command: &mut std::process::Command, node: usize) {
-        let address = |node: usize, port: u16| SocketAddr::from((node_address(node), port)).to_string();
-        let seeds: Vec<String> = (0..NODES).map(|node| address(node, CONTROL_PORT)).collect();
-        command.args(["--cluster", "lab", "--bootstrap-expect", &NODES.to_string(), "--join", &seeds.join(",")]);
+        let address = |node: usize, port: u16| SocketAddr::from((node_address(node), port));
+        let seeds: Vec<_> = (0..NODES).map(|node| address(node, CONTROL_PORT)).collect();
+        command.member(address(node, CONTROL_PORT), address(node, PEER_PORT), &seeds, Some(NODES)).arg("--cluster=lab");
         command.arg("--token-file").arg(self.dir.path().join("token"));
         command.args(["--client-address", &self.pnfs_address_of(node).ip().to_string()]);
         // Write backups to the source, for disaster recovery tests.
         command.arg("--recovery-key-file").arg(self.dir.path().join("recovery")).args(["--backup-seconds", "1"]);
-        command.args(["--control", &address(node, CONTROL_PORT), "--peer", &address(node, PEER_PORT)]);
     }
 
     /// Waits until all nodes are in the ring.
@@ -263,7 +261,7 @@ impl<'net> Server<'net> {
         let started = Instant::now();
         let expected = format!("\"ring_members\":{NODES}");
         while !self.admin_get("/status").is_ok_and(|status| status.contains(&expected)) {
-            if started.elapsed() > START_TIMEOUT {
+            if started.elapsed() > HANG_TIMEOUT {
                 bail!("the nodes did not form a cluster; the log:\n{}", self.log());
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -278,10 +276,7 @@ impl<'net> Server<'net> {
     /// # Errors
     /// Fails if no source is running.
     pub fn kill9_source(&mut self) -> Result<()> {
-        let mut child = self.source.take().context("the source is not running")?;
-        signal_group(child.id(), libc::SIGKILL);
-        child.wait()?;
-        Ok(())
+        self.source.take().map(drop).context("the source is not running")
     }
 
     /// Freezes or resumes the source.
@@ -290,7 +285,7 @@ impl<'net> Server<'net> {
     /// Fails if no source is running.
     pub fn stall_source(&self, stalled: bool) -> Result<()> {
         let child = self.source.as_ref().context("the source is not running")?;
-        signal_group(child.id(), if stalled { libc::SIGSTOP } else { libc::SIGCONT });
+        child.signal(if stalled { libc::SIGSTOP } else { libc::SIGCONT });
         Ok(())
     }
 
@@ -304,28 +299,15 @@ impl<'net> Server<'net> {
             Behind::Ganesha | Behind::Ganesha3 => self.ganesha(SOURCE)?,
             Behind::Forebay => self.forebay_source()?,
         };
-        let log = OpenOptions::new().create(true).append(true).open(self.dir.path().join("source-log"))?;
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        let mut child = command.spawn().with_context(|| format!("starting {command:?}"))?;
-        let started = Instant::now();
-        while self.net.connect(SOURCE, Duration::from_secs(1)).is_err() {
-            let exit = child.try_wait()?;
-            if exit.is_some() || started.elapsed() > START_TIMEOUT {
-                signal_group(child.id(), libc::SIGKILL);
-                child.wait()?;
-                let log = fs::read(self.dir.path().join("source-log")).unwrap_or_default();
-                bail!("the source did not start ({exit:?}); its log:\n{}", String::from_utf8_lossy(&log));
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
+        let mut child = Process::spawn(&mut command, &self.dir.path().join("source-log"))?;
+        wait_until(&mut child, || self.net.connect(SOURCE, Duration::from_secs(1)).is_ok())?;
         self.source = Some(child);
         Ok(())
     }
 
     fn forebay_source(&self) -> Result<std::process::Command> {
         let mut command = in_namespace(self.net.name(), &forebay_binary()?);
-        command.args(["serve", "--listen", &SOURCE.to_string(), "--admin", "127.0.0.1:9650"]);
-        command.arg("--data-dir").arg(self.dir.path().join("source-data"));
+        command.serve(&self.dir.path().join("source-data"), SOURCE, (Ipv4Addr::LOCALHOST, 9650).into());
         command.args(["--lease-seconds", &self.lease_seconds.to_string()]);
         for export in &self.exports {
             let directory = export.directory.display();
@@ -341,7 +323,7 @@ impl<'net> Server<'net> {
 
     /// The server's own process.
     pub fn pid(&self) -> Option<u32> {
-        self.child.as_ref().map(Child::id)
+        self.child.as_ref().map(Process::id)
     }
 
     /// Kills the server with SIGKILL.
@@ -349,10 +331,7 @@ impl<'net> Server<'net> {
     /// # Errors
     /// Fails if the server is not running.
     pub fn kill9(&mut self) -> Result<()> {
-        let mut child = self.child.take().context("the server is not running")?;
-        signal_group(child.id(), libc::SIGKILL);
-        child.wait()?;
-        Ok(())
+        self.child.take().map(drop).context("the server is not running")
     }
 
     /// Kills all nodes, deletes their data and cache directories, restores `backup` on one node, and starts
@@ -363,10 +342,7 @@ impl<'net> Server<'net> {
     pub fn wipe_and_restore(&mut self, backup: &Path) -> Result<()> {
         let index = self.index.context("the server is not a cluster node")?;
         self.kill9()?;
-        for mut peer in self.peers.drain(..) {
-            signal_group(peer.id(), libc::SIGKILL);
-            peer.wait()?;
-        }
+        self.peers.clear();
         let data = |node: usize| if node == index { "data".to_owned() } else { format!("data-{node}") };
         for node in 0..NODES {
             for name in [data(node), format!("cache-{}", data(node))] {
@@ -390,22 +366,18 @@ impl<'net> Server<'net> {
     /// Sends SIGTERM, waits for the server to exit, and returns how long that took.
     ///
     /// # Errors
-    /// Fails if the exit status is not 0, or after 10 s, in which case the server is killed.
+    /// Fails if the exit status is not 0, or if the server hangs, in which case it is killed.
     pub fn terminate(&mut self) -> Result<Duration> {
         let mut child = self.child.take().context("the server is not running")?;
         let started = Instant::now();
-        // SAFETY: kill takes numbers; the process is our child and has not been reaped.
-        unsafe { libc::kill(child.id() as libc::pid_t, libc::SIGTERM) };
-        while started.elapsed() < DRAIN_TIMEOUT {
-            if let Some(status) = child.try_wait()? {
-                self.check_exit(status)?;
-                return Ok(started.elapsed());
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        signal_group(child.id(), libc::SIGKILL);
-        child.wait()?;
-        bail!("the server did not exit within {DRAIN_TIMEOUT:?} of SIGTERM; its log:\n{}", self.log());
+        child.signal(libc::SIGTERM);
+        let status = child.wait(HANG_TIMEOUT);
+        ensure!(
+            status.is_some_and(|it| it.success()),
+            "the server's status after SIGTERM is {status:?}:\n{}",
+            child.log()
+        );
+        Ok(started.elapsed())
     }
 
     /// Restarts the server with its existing state.
@@ -481,44 +453,19 @@ impl<'net> Server<'net> {
         SocketAddr::from((self.net.server_address(), NFS_PORT))
     }
 
-    fn check_exit(&self, status: ExitStatus) -> Result<()> {
-        if !status.success() {
-            bail!("after SIGTERM the server exited with {status}; its log:\n{}", self.log());
-        }
-        Ok(())
-    }
-
     fn launch(&mut self) -> Result<()> {
         let mut child = self.spawn()?;
-        self.wait_until_serving(&mut child)?;
+        wait_until(&mut child, || self.is_serving())?;
         self.child = Some(child);
         Ok(())
     }
 
-    fn spawn(&mut self) -> Result<Child> {
-        let log = OpenOptions::new().create(true).append(true).open(self.dir.path().join("log"))?;
+    fn spawn(&mut self) -> Result<Process> {
         let mut command = match self.kind {
             Kind::Forebay => self.forebay()?,
             Kind::Ganesha => self.ganesha(self.nfs_address())?,
         };
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        command.spawn().with_context(|| format!("starting {command:?}"))
-    }
-
-    fn wait_until_serving(&self, child: &mut Child) -> Result<()> {
-        let started = Instant::now();
-        while !self.is_serving() {
-            if let Some(status) = child.try_wait()? {
-                bail!("the server exited with {status} during startup; its log:\n{}", self.log());
-            }
-            if started.elapsed() > START_TIMEOUT {
-                signal_group(child.id(), libc::SIGKILL);
-                child.wait()?;
-                bail!("the server was not ready within {START_TIMEOUT:?}; its log:\n{}", self.log());
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        Ok(())
+        Ok(Process::spawn(&mut command, &self.dir.path().join("log"))?)
     }
 
     fn is_serving(&self) -> bool {
@@ -538,8 +485,7 @@ impl<'net> Server<'net> {
 
     fn forebay_at(&self, listen: SocketAddr, admin: SocketAddr, data: &str) -> Result<std::process::Command> {
         let mut command = in_namespace(self.net.name(), &forebay_binary()?);
-        command.args(["serve", "--listen", &listen.to_string(), "--admin", &admin.to_string()]);
-        command.arg("--data-dir").arg(self.dir.path().join(data));
+        command.serve(&self.dir.path().join(data), listen, admin);
         command.args(["--lease-seconds", &self.lease_seconds.to_string()]).args(&self.arguments);
         if self.source_kind != Behind::Directories {
             let store = self.dir.path().join(format!("cache-{data}"));
@@ -644,50 +590,18 @@ impl<'net> Server<'net> {
     }
 }
 
-impl Drop for Server<'_> {
-    fn drop(&mut self) {
-        let _ = self.kill9();
-        for mut peer in self.peers.drain(..) {
-            signal_group(peer.id(), libc::SIGKILL);
-            let _ = peer.wait();
-        }
-        let _ = self.kill9_source();
-        if std::thread::panicking() {
-            let log = self.log();
-            let tail = log.len().saturating_sub(16 * 1024);
-            eprintln!("the server's log (its end):\n{}", log.get(tail..).unwrap_or(&log));
-            for peer in 0..NODES {
-                if let Ok(log) = fs::read(self.dir.path().join(format!("log-{peer}"))) {
-                    eprintln!("node {peer}'s log:\n{}", String::from_utf8_lossy(&log));
-                }
-            }
-            if let Ok(log) = fs::read(self.dir.path().join("source-log")) {
-                eprintln!("the source's log:\n{}", String::from_utf8_lossy(&log));
-            }
-        }
+fn wait_until(server: &mut Process, is_serving: impl Fn() -> bool) -> Result<()> {
+    let started = Instant::now();
+    while !is_serving() {
+        let status = server.exit_status();
+        let is_starting = status.is_none() && started.elapsed() < HANG_TIMEOUT;
+        ensure!(is_starting, "the server does not start (exit status: {status:?}); its log ends:\n{}", server.log());
+        std::thread::sleep(POLL_INTERVAL);
     }
+    Ok(())
 }
 
 /// Creates the directory for a server's state.
 fn create_state_dir() -> Result<tempfile::TempDir> {
     tempfile::Builder::new().prefix("forebay-server-").tempdir().context("creating the server's directory")
-}
-
-/// Locates the `forebay` binary: `FOREBAY_BIN`, or else the Cargo profile directory of this executable.
-///
-/// # Errors
-/// Fails if the binary is not found.
-pub fn forebay_binary() -> Result<PathBuf> {
-    if let Some(path) = std::env::var_os("FOREBAY_BIN") {
-        return Ok(path.into());
-    }
-    let executable = std::env::current_exe().context("finding this executable")?;
-    // …/debug/deps/test-hash or …/debug/program
-    let found = executable.ancestors().skip(1).take(2).map(|dir| dir.join("forebay")).find(|path| path.is_file());
-    found.with_context(|| {
-        format!(
-            "no forebay program beside {}: cargo build -p forebay-node --bin forebay, or set FOREBAY_BIN",
-            executable.display()
-        )
-    })
 }

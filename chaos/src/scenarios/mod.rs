@@ -9,7 +9,7 @@ use anyhow::{Result, anyhow};
 pub use crate::harness;
 use crate::{
     faults::{Fault, disks, machines, network, source},
-    invariants::Limits,
+    invariants::{Limits, Verdict},
     lab::cluster,
 };
 
@@ -150,6 +150,29 @@ impl Scenario {
         }
     }
 
+    /// Whether a run must provide evidence for an invariant. If it does not, the run fails.
+    fn must_decide(&self, invariant: &str, plan: &run::Plan) -> bool {
+        let is_one_of = |names: &[&str]| names.contains(&self.name);
+        match invariant {
+            "one address holder" => plan.floating,
+            "layouts recalled" => plan.has_layouts() && is_one_of(&["spot-drain", "spot-short", "scale", "failover"]),
+            // These scenarios restart no node.
+            "no growth" => {
+                plan.seconds >= 300 && is_one_of(&["slow-peer", "source-restart", "source-stall", "disk-full"])
+            }
+            _ => true,
+        }
+    }
+
+    /// Turns the inconclusive verdicts that the run had to decide into violations.
+    fn fail_undecided(&self, plan: &run::Plan, verdicts: &mut [(&str, Verdict)]) {
+        for (_, verdict) in verdicts.iter_mut().filter(|(invariant, _)| self.must_decide(invariant, plan)) {
+            if let Verdict::Inconclusive(reason) = verdict {
+                *verdict = Verdict::Broken(format!("the run had to check this, but {reason}"));
+            }
+        }
+    }
+
     /// Returns the cluster options that the scenario needs.
     pub fn cluster_options(&self) -> cluster::Options {
         cluster::Options { clocks: self.has_clocks, ..cluster::Options::default() }
@@ -159,6 +182,17 @@ impl Scenario {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn run_without_evidence_fails() {
+        let (scenario, plan) = (Scenario::named("kill-home").unwrap(), run::Plan::short("kill-home", 1));
+        let mut verdicts = crate::invariants::check(&crate::record::Record::default(), &scenario.limits);
+        scenario.fail_undecided(&plan, &mut verdicts);
+        let undecided = verdicts.iter().filter(|(_, verdict)| matches!(verdict, Verdict::Inconclusive(_)));
+        let undecided: Vec<_> = undecided.map(|(invariant, _)| *invariant).collect();
+        assert_eq!(undecided, ["one address holder", "layouts recalled", "no growth"]);
+        assert!(verdicts.iter().any(|(name, verdict)| *name == "no acknowledged write lost" && verdict.is_broken()));
+    }
 
     #[test]
     fn unknown_scenario_error_lists_valid_names() {

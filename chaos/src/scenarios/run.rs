@@ -43,7 +43,8 @@ pub fn run(plan: &Plan, logs: Option<&Path>) -> Result<Report> {
     options.binary.clone_from(&plan.old);
     if plan.floating {
         options.frontend = Frontend::floating();
-    } else if plan.old.is_none() {
+    }
+    if plan.has_layouts() {
         // Enable pNFS, so that clients read large files directly from the stripe owners.
         options.node_options.insert(0, "--client-address=advertised".into());
     }
@@ -116,7 +117,8 @@ fn finish(mut harness: Harness<'_>, plan: &Plan, scenario: &Scenario, logs: Opti
     record.address_overlap = harness.cluster.addresses().ok().map(|monitor| monitor.longest_overlap());
     let limits = if plan.floating { scenario.floating_limits() } else { scenario.limits };
     let limits = Limits { time_scale: plan.patience, may_reclaim, ..limits };
-    let verdicts = check(&record, &limits);
+    let mut verdicts = check(&record, &limits);
+    scenario.fail_undecided(plan, &mut verdicts);
     Ok(Report::new(plan, seconds, &record, verdicts))
 }
 

@@ -127,11 +127,7 @@ def main() -> int:
         with concurrent.futures.ThreadPoolExecutor(2) as pool:
             for name, function in {"aws": in_aws, "files": on_its_own}.items():
                 pool.submit(report.chain, name, function, directory(pathlib.Path(place), name), forebay)
-    # Use cargo's format, so that scripts that sum test results include this line.
-    verdict = "FAILED" if report.failed else "ok"
-    print(
-        f"test result: {verdict}. {report.passed} passed; {report.failed} failed; the fleet's files, finished in {time.monotonic() - started:.0f}s"
-    )
+    print(f"{report.passed} passed, {report.failed} failed, in {time.monotonic() - started:.0f} s")
     return 1 if report.failed or not report.passed else 0
 
 

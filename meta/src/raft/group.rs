@@ -16,6 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use forebay_telemetry::panics::permanent;
 use openraft::{
     BasicNode, ChangeMembers, Raft, ReadPolicy, ServerState,
     async_runtime::watch::WatchReceiver,
@@ -126,8 +127,7 @@ pub(super) struct Inner<C: Core> {
 impl<C: Core> Group<C> {
     /// Opens or creates the log and state, and starts the Raft member.
     pub async fn start(options: Options, transport: Arc<dyn Transport>) -> Result<Self, StartError> {
-        let config = config(&options).map_err(StartError::Raft)?;
-        let Options { id, directory, patience: timeout, snapshot_after, timing } = options;
+        let Options { id, directory, snapshot_after, .. } = options.clone();
         let open = move || {
             let state = StateMachine::<C>::open(&directory, snapshot_after)?;
             let replica = state.replica();
@@ -136,6 +136,18 @@ impl<C: Core> Group<C> {
         };
         let opened = tokio::task::spawn_blocking(open).await;
         let (state, log) = opened.map_err(|error| StartError::Raft(error.to_string()))??;
+        Self::start_on(&options, transport, state, log).await
+    }
+
+    /// Starts the Raft member on a state and a log that are open.
+    pub(super) async fn start_on(
+        options: &Options,
+        transport: Arc<dyn Transport>,
+        state: StateMachine<C>,
+        log: LogStore,
+    ) -> Result<Self, StartError> {
+        let config = config(options).map_err(StartError::Raft)?;
+        let Options { id, patience: timeout, timing, .. } = *options;
         let (replica, watch) = (state.replica(), log.watch());
         let raft = Raft::new(
             id,
@@ -147,7 +159,7 @@ impl<C: Core> Group<C> {
         .await;
         let raft = raft.map_err(|error| StartError::Raft(error.to_string()))?;
         let stop = CancellationToken::new();
-        tokio::spawn(trigger_snapshots(raft.clone(), replica.clone(), stop.clone()));
+        tokio::spawn(permanent("Raft snapshots", trigger_snapshots(raft.clone(), replica.clone(), stop.clone())));
         let in_flight = Semaphore::new(MAX_IN_FLIGHT_BYTES);
         let _housekeeping = stop.drop_guard();
         let inner = Inner { raft, replica, transport, id, timeout, in_flight, log: watch, _housekeeping };
@@ -405,6 +417,8 @@ impl<C: Core> Inner<C> {
     /// Waits for `RETRY_DELAY` or until the leader or server state changes.
     async fn wait_to_retry(&self) {
         let mut metrics = self.raft.server_metrics();
+        // A new receiver reports all earlier changes too, and the caller would retry in a busy loop.
+        drop(metrics.borrow_and_update());
         // The caller retries whether this times out or not.
         let _ = time::timeout(RETRY_DELAY, metrics.changed()).await;
     }

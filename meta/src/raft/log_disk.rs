@@ -56,24 +56,34 @@ pub(super) fn claim(database: &DB, directory: &Path, node: NodeId) -> Result<(),
 }
 
 pub(super) fn read_contents(database: &DB) -> io::Result<Contents> {
-    let vote = read_record(database, VOTE_KEY)?;
-    let committed = read_record(database, COMMITTED_KEY)?;
-    let purged: Option<LogIdOf> = read_record(database, PURGED_KEY)?;
-    let mut expected = purged.map(|purged| purged.index + 1);
-    let (mut last, mut first, mut tail) = (purged, expected, Tail::default());
-    for item in entries_from(database, 0, u64::MAX) {
-        let entry = item?;
-        let id = entry.log_id;
-        if expected.is_some_and(|expected| expected != id.index) {
-            return Err(corrupt(format!("the Raft log has no entry before {}", id.index)));
+    let (vote, committed) = (read_record(database, VOTE_KEY)?, read_record(database, COMMITTED_KEY)?);
+    Contents::load(vote, committed, read_record(database, PURGED_KEY)?, entries_from(database, 0, u64::MAX))
+}
+
+impl Contents {
+    /// The contents of a log with these durable records.
+    pub(super) fn load(
+        vote: Option<Vote>,
+        committed: Option<LogIdOf>,
+        purged: Option<LogIdOf>,
+        entries: impl Iterator<Item = io::Result<Entry>>,
+    ) -> io::Result<Self> {
+        let mut expected = purged.map(|purged| purged.index + 1);
+        let (mut last, mut first, mut tail) = (purged, expected, Tail::default());
+        for item in entries {
+            let entry = item?;
+            let id = entry.log_id;
+            if expected.is_some_and(|expected| expected != id.index) {
+                return Err(corrupt(format!("the Raft log has no entry before {}", id.index)));
+            }
+            expected = Some(id.index + 1);
+            last = Some(id);
+            first = first.or(last.map(|id| id.index));
+            tail.push(entry);
+            tail.durable(id.index + 1);
         }
-        expected = Some(id.index + 1);
-        last = Some(id);
-        first = first.or(last.map(|id| id.index));
-        tail.push(entry);
-        tail.durable(id.index + 1);
+        Ok(Self { vote, purged, last, first: first.unwrap_or(0), committed, tail, removals: 0 })
     }
-    Ok(Contents { vote, purged, last, first: first.unwrap_or(0), committed, tail, removals: 0 })
 }
 
 fn read_record<R: Record>(database: &DB, key: &[u8]) -> io::Result<Option<R>> {
@@ -99,8 +109,19 @@ fn entries_from(database: &DB, start: u64, end: u64) -> impl Iterator<Item = io:
     })
 }
 
-/// Reads entries from disk. The flag is `false` if `max_bytes` cut the range short.
-pub(super) fn read_entries(database: &DB, start: u64, end: u64, max_bytes: usize) -> io::Result<(Vec<Entry>, bool)> {
+/// The durable entries of a log.
+pub(super) trait StoredEntries: Send + Sync {
+    /// Reads the entries in `start..end`. The flag is `false` if `max_bytes` cut the range short.
+    fn read(&self, start: u64, end: u64, max_bytes: usize) -> io::Result<(Vec<Entry>, bool)>;
+}
+
+impl StoredEntries for DB {
+    fn read(&self, start: u64, end: u64, max_bytes: usize) -> io::Result<(Vec<Entry>, bool)> {
+        read_entries(self, start, end, max_bytes)
+    }
+}
+
+fn read_entries(database: &DB, start: u64, end: u64, max_bytes: usize) -> io::Result<(Vec<Entry>, bool)> {
     let (mut entries, mut bytes, mut expected) = (Vec::new(), 0, start);
     if start >= end {
         return Ok((entries, true));

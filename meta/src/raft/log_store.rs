@@ -18,6 +18,7 @@ use std::{
     thread::JoinHandle,
 };
 
+use forebay_telemetry::panics::permanent_thread;
 use futures_util::Stream;
 use openraft::{
     LogState, OptionalSend, RaftLogReader,
@@ -29,7 +30,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{
     database::{OpenError, log_options, open},
-    log_disk::{Contents, claim, read_contents, read_entries},
+    log_disk::{Contents, StoredEntries, claim, read_contents},
     log_tail::weight,
     log_writer::{Barrier, Done, LogStats, Write, Writer},
     types::{Entry, LogIdOf, NodeId, Types, Vote},
@@ -48,7 +49,7 @@ const CLOSE_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_milli
 pub struct LogStore(Arc<Inner>);
 
 struct Inner {
-    database: Arc<DB>,
+    database: Arc<dyn StoredEntries>,
     contents: Arc<Mutex<Contents>>,
     queue: Option<mpsc::Sender<Write>>,
     stop: Arc<AtomicBool>,
@@ -92,9 +93,22 @@ impl LogStore {
             stats: stats.clone(),
             committed_on_disk,
         };
-        let thread = std::thread::Builder::new().name("raft-log".into()).spawn(move || writer.run())?;
+        let thread = std::thread::Builder::new()
+            .name("raft-log".into())
+            .spawn(move || permanent_thread("the Raft log", || writer.run()))?;
         let (queue, thread, open) = (Some(sender), Some(thread), Arc::new(()));
         Ok(Self(Arc::new(Inner { database, contents, queue, stop, thread, stats, _barrier: barrier, open })))
+    }
+
+    /// Creates a log whose caller executes the queued writes, and marks them as durable in the returned contents.
+    pub(super) fn without_writer(
+        database: Arc<dyn StoredEntries>,
+        contents: Contents,
+    ) -> (Self, Arc<Mutex<Contents>>, mpsc::Receiver<Write>) {
+        let ((sender, writes), shared) = (mpsc::channel(QUEUE_CAPACITY), Arc::new(Mutex::new(contents)));
+        let (contents, queue, (stop, stats, open)) = (shared.clone(), Some(sender), Default::default());
+        let inner = Inner { database, contents, queue, stop, thread: None, stats, _barrier: Arc::new(|| Ok(())), open };
+        (Self(Arc::new(inner)), shared, writes)
     }
 
     /// Returns the log writer's counters.
@@ -122,7 +136,7 @@ impl LogStore {
     fn entries(&self, start: u64, end: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
         loop {
             let (removals, from, to, mut recent) = self.plan(start, end, max_bytes);
-            let read = read_entries(&self.0.database, from, to, max_bytes);
+            let read = self.0.database.read(from, to, max_bytes);
             if self.0.contents.lock().removals != removals {
                 // The log was truncated or purged during the read, so a gap need not mean corruption.
                 continue;

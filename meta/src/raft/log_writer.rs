@@ -83,7 +83,7 @@ impl Writer {
                 failure = Some((error.kind(), error.to_string()));
             }
             if failure.is_none() {
-                self.mark_durable(&writes);
+                mark_durable(&mut self.contents.lock(), &writes);
             }
             for write in writes {
                 complete(write, failure.as_ref());
@@ -144,22 +144,21 @@ impl Writer {
             }
         }
     }
+}
 
-    fn mark_durable(&self, writes: &[Write]) {
-        let mut contents = self.contents.lock();
-        for write in writes {
-            match write {
-                Write::Append { entries, .. } => {
-                    if let Some(last) = entries.last() {
-                        contents.tail.durable(last.log_id.index + 1);
-                    }
+pub(super) fn mark_durable(contents: &mut Contents, writes: &[Write]) {
+    for write in writes {
+        match write {
+            Write::Append { entries, .. } => {
+                if let Some(last) = entries.last() {
+                    contents.tail.durable(last.log_id.index + 1);
                 }
-                // No append is issued while a truncation is pending, so later entries at these indices are not yet
-                // durable.
-                Write::Truncate { first, .. } => contents.tail.not_durable_from(*first),
-                Write::Vote { vote, .. } => contents.vote = Some(*vote),
-                Write::Purge { .. } => {}
             }
+            // No append is issued while a truncation is pending, so later entries at these indices are not yet
+            // durable.
+            Write::Truncate { first, .. } => contents.tail.not_durable_from(*first),
+            Write::Vote { vote, .. } => contents.vote = Some(*vote),
+            Write::Purge { .. } => {}
         }
     }
 }
@@ -171,7 +170,7 @@ fn size(write: &Write) -> usize {
     }
 }
 
-fn complete(write: Write, failure: Option<&(io::ErrorKind, String)>) {
+pub(super) fn complete(write: Write, failure: Option<&(io::ErrorKind, String)>) {
     let result = match failure {
         Some((kind, reason)) => Err(io::Error::new(*kind, reason.clone())),
         None => Ok(()),

@@ -18,6 +18,8 @@ mod network;
 mod options;
 mod records;
 mod seed;
+#[doc(hidden)]
+pub mod simulated;
 mod snapshot;
 mod snapshot_files;
 mod state_files;

@@ -72,7 +72,8 @@ impl<C> Clone for Replica<C> {
 
 struct Shared<C> {
     current: RwLock<Current<C>>,
-    directories: Arc<Directories>,
+    /// `None` in a simulation, as are the rows of `current`.
+    directories: Option<Arc<Directories>>,
     snapshot: Mutex<Option<SnapshotFiles>>,
     thresholds: SnapshotAfter,
     entries: AtomicU64,
@@ -85,7 +86,21 @@ struct Shared<C> {
 struct Current<C> {
     core: C,
     applied: Applied,
-    rows: Arc<StateDatabase>,
+    rows: Option<Arc<StateDatabase>>,
+}
+
+impl<C> Shared<C> {
+    fn rows(&self) -> io::Result<Arc<StateDatabase>> {
+        self.current.read().rows.clone().ok_or_else(not_stored)
+    }
+
+    fn directories(&self) -> io::Result<Arc<Directories>> {
+        self.directories.clone().ok_or_else(not_stored)
+    }
+}
+
+fn not_stored() -> io::Error {
+    io::Error::new(io::ErrorKind::Unsupported, "a simulated replica stores no rows")
 }
 
 impl<C: Core> Current<C> {
@@ -100,7 +115,7 @@ impl<C: Core> Current<C> {
             })?;
         }
         let applied = rows.applied()?;
-        Ok(Self { core, applied, rows: Arc::new(rows) })
+        Ok(Self { core, applied, rows: Some(Arc::new(rows)) })
     }
 }
 
@@ -112,13 +127,13 @@ impl<C: Core> Replica<C> {
 
     /// Looks up a row in the state database.
     pub fn row(&self, table: u8, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        let rows = self.shared.current.read().rows.clone();
+        let rows = self.shared.rows()?;
         rows.database().get(row_key(table, key)).map_err(io_error)
     }
 
     /// Returns up to `limit` rows of a table, starting at key `start`.
     pub(crate) fn rows_from(&self, table: u8, start: &[u8], limit: usize) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
-        let (rows, prefix) = (self.shared.current.read().rows.clone(), row_key(table, &[]));
+        let (rows, prefix) = (self.shared.rows()?, row_key(table, &[]));
         let (mut cursor, mut found) = (rows.database().raw_iterator(), Vec::new());
         cursor.seek(row_key(table, start));
         while found.len() < limit
@@ -134,7 +149,7 @@ impl<C: Core> Replica<C> {
 
     /// Calls `each` for every row of the tables `from..=to`.
     pub fn rows(&self, from: u8, to: u8, mut each: impl FnMut(u8, &[u8], &[u8])) -> io::Result<()> {
-        let rows = self.shared.current.read().rows.clone();
+        let rows = self.shared.rows()?;
         rows.rows(from, to, |row| {
             each(row.table, row.key, row.value);
             Ok(())
@@ -153,7 +168,7 @@ impl<C: Core> Replica<C> {
 
     /// Makes all applied state durable.
     pub fn sync(&self) -> io::Result<()> {
-        let rows = self.shared.current.read().rows.clone();
+        let rows = self.shared.rows()?;
         rows.sync()
     }
 
@@ -164,12 +179,12 @@ impl<C: Core> Replica<C> {
 
     /// Builds a snapshot from received chunks, without installing it.
     pub async fn receive(&self, chunks: mpsc::Receiver<Bytes>) -> io::Result<SnapshotFiles> {
-        SnapshotFiles::receive(self.shared.directories.clone(), chunks).await
+        SnapshotFiles::receive(self.shared.directories()?, chunks).await
     }
 
     /// Takes a snapshot of the current state without registering it with Raft, for example for a backup.
     pub async fn copy(&self) -> io::Result<SnapshotFiles> {
-        let (directories, rows) = (self.shared.directories.clone(), self.shared.current.read().rows.clone());
+        let (directories, rows) = (self.shared.directories()?, self.shared.rows()?);
         tokio::task::spawn_blocking(move || SnapshotFiles::checkpoint(&directories, &rows))
             .await
             .map_err(io::Error::other)?
@@ -189,9 +204,19 @@ impl<C: Core> StateMachine<C> {
         if !exists {
             directories.switch(&path).map_err(OpenError::at(&path))?;
         }
+        Ok(Self::new(current, Some(Arc::new(directories)), thresholds))
+    }
+
+    /// Creates an empty state that is not stored, and of which no snapshot is ever due.
+    pub(super) fn volatile() -> Self {
+        let current = Current { core: C::default(), applied: Applied::default(), rows: None };
+        Self::new(current, None, SnapshotAfter { entries: u64::MAX, bytes: u64::MAX })
+    }
+
+    fn new(current: Current<C>, directories: Option<Arc<Directories>>, thresholds: SnapshotAfter) -> Self {
         let shared = Shared {
             current: RwLock::new(current),
-            directories: Arc::new(directories),
+            directories,
             snapshot: Mutex::new(None),
             thresholds,
             entries: AtomicU64::new(0),
@@ -199,7 +224,7 @@ impl<C: Core> StateMachine<C> {
             due: Notify::new(),
             changed: std::array::from_fn(|_| AtomicU64::new(0)),
         };
-        Ok(Self { replica: Replica { shared: Arc::new(shared) } })
+        Self { replica: Replica { shared: Arc::new(shared) } }
     }
 
     /// Returns a read handle to the state.
@@ -211,8 +236,9 @@ impl<C: Core> StateMachine<C> {
     // disk cannot keep up.
     fn apply_page(&self, page: Vec<EntryResponder<Types>>) -> io::Result<()> {
         let (mut batch, mut replies) = (WriteBatch::default(), Vec::with_capacity(page.len()));
-        let rows = self.apply_to_core(page, &mut batch, &mut replies)?;
-        rows.write(batch)?;
+        if let Some(rows) = self.apply_to_core(page, &mut batch, &mut replies)? {
+            rows.write(batch)?;
+        }
         for (responder, reply) in replies {
             responder.send(reply);
         }
@@ -224,7 +250,7 @@ impl<C: Core> StateMachine<C> {
         page: Vec<EntryResponder<Types>>,
         batch: &mut WriteBatch,
         replies: &mut Vec<(ApplyResponder<Types>, ReplyBytes)>,
-    ) -> io::Result<Arc<StateDatabase>> {
+    ) -> io::Result<Option<Arc<StateDatabase>>> {
         let mut changes = Changes::default();
         let mut current = self.replica.shared.current.write();
         for (entry, responder) in page {
@@ -319,16 +345,17 @@ impl<C: Core> RaftStateMachine<Types> for StateMachine<C> {
 }
 
 fn install<C: Core>(shared: &Shared<C>, snapshot: &SnapshotFiles) -> io::Result<()> {
-    let path = shared.directories.new_path("state");
-    snapshot.move_to(&shared.directories, &path)?;
-    let new = Current::<C>::load(&path, shared.directories.lock())?;
+    let directories = shared.directories()?;
+    let path = directories.new_path("state");
+    snapshot.move_to(&directories, &path)?;
+    let new = Current::<C>::load(&path, directories.lock())?;
     if new.applied != *snapshot.applied() {
         return Err(corrupt("the snapshot's contents do not match its declared log position"));
     }
-    shared.directories.switch(&path)?;
-    let copy = SnapshotFiles::checkpoint(&shared.directories, &new.rows)?;
+    directories.switch(&path)?;
+    let copy = SnapshotFiles::checkpoint(&directories, new.rows.as_ref().ok_or_else(not_stored)?)?;
     let old = std::mem::replace(&mut *shared.current.write(), new);
-    old.rows.retire();
+    old.rows.iter().for_each(|rows| rows.retire());
     for count in &shared.changed {
         count.fetch_add(1, Ordering::Release);
     }

@@ -13,6 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use fastrand::Rng;
 use forebay_meta::raft::{NodeId, OpenError, ProposeError, SnapshotAfter, StateMachine, in_process::FaultModel};
 use parking_lot::{Mutex, RwLock};
 
@@ -23,23 +24,6 @@ use crate::{
 
 const CLIENTS: u32 = 6;
 const LISTS: u64 = 3;
-
-/// A seeded random number generator (splitmix64).
-struct Rng(u64);
-
-impl Rng {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        mixed ^ (mixed >> 31)
-    }
-
-    fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
-    }
-}
 
 /// Drops and delays messages, and blocks all messages across a partition.
 struct RandomFaults {
@@ -52,7 +36,12 @@ struct RandomFaults {
 impl RandomFaults {
     fn new(seed: u64) -> Self {
         let zero = || AtomicU32::new(0);
-        Self { rng: Mutex::new(Rng(seed)), sides: RwLock::default(), lost_permille: zero(), slow_permille: zero() }
+        Self {
+            rng: Mutex::new(Rng::with_seed(seed)),
+            sides: RwLock::default(),
+            lost_permille: zero(),
+            slow_permille: zero(),
+        }
     }
 
     fn partition(&self, sides: HashMap<NodeId, bool>) {
@@ -69,7 +58,7 @@ impl FaultModel for RandomFaults {
     fn passage(&self, from: NodeId, to: NodeId) -> Option<Duration> {
         let side = |id| self.sides.read().get(&id).copied().unwrap_or(false);
         let mut rng = self.rng.lock();
-        let (lost, slow, delay) = (rng.below(1000) as u32, rng.below(1000) as u32, rng.below(150));
+        let (lost, slow, delay) = (rng.u64(..1000) as u32, rng.u64(..1000) as u32, rng.u64(..150));
         if side(from) != side(to) || lost < self.lost_permille.load(Ordering::Relaxed) {
             return None;
         }
@@ -113,7 +102,7 @@ fn check_history(history: &BTreeMap<Mark, Outcome>, ledger: &Ledger) -> Result<(
 }
 
 fn client(number: u32, seed: u64, cluster: &Cluster, stop: &AtomicBool) -> BTreeMap<Mark, Outcome> {
-    let mut rng = Rng(seed ^ (u64::from(number) << 32));
+    let mut rng = Rng::with_seed(seed ^ (u64::from(number) << 32));
     let mut history = BTreeMap::new();
     for serial in 0.. {
         if stop.load(Ordering::Relaxed) {
@@ -123,8 +112,8 @@ fn client(number: u32, seed: u64, cluster: &Cluster, stop: &AtomicBool) -> BTree
         if nodes.is_empty() {
             continue;
         }
-        let (_, node) = &nodes[rng.below(nodes.len() as u64) as usize];
-        let (list, mark) = (rng.below(LISTS) as u8, Mark { client: number, serial });
+        let (_, node) = &nodes[rng.u64(..nodes.len() as u64) as usize];
+        let (list, mark) = (rng.u64(..LISTS) as u8, Mark { client: number, serial });
         let outcome = match block_on(node.propose(&append(list, number, serial))) {
             Ok(Reply::Position(position)) => Outcome::Done { list, position },
             Ok(Reply::Done) => panic!("the reply is to another command"),
@@ -134,7 +123,7 @@ fn client(number: u32, seed: u64, cluster: &Cluster, stop: &AtomicBool) -> BTree
         };
         history.insert(mark, outcome);
         if let Outcome::Done { list, position } = outcome {
-            let (_, node) = &nodes[rng.below(nodes.len() as u64) as usize];
+            let (_, node) = &nodes[rng.u64(..nodes.len() as u64) as usize];
             let read_mark =
                 |core: &Ledger| core.lists.get(&list).and_then(|marks| marks.get(position as usize).copied());
             if let Ok(seen) = block_on(node.read_linearizable(|replica| replica.read(read_mark))) {
@@ -151,20 +140,20 @@ fn client(number: u32, seed: u64, cluster: &Cluster, stop: &AtomicBool) -> BTree
 /// Injects or repairs one fault.
 fn inject_fault(rng: &mut Rng, cluster: &Cluster, faults: &RandomFaults, down: &mut Vec<NodeId>, count: u64) -> String {
     let minority = (count as usize - 1) / 2;
-    let random_node = rng.below(count) + 1;
-    match rng.below(10) {
+    let random_node = rng.u64(..count) + 1;
+    match rng.u64(..10) {
         0 | 1 => {
             let isolated = cluster.current_leader().unwrap_or(random_node);
             faults.partition([(isolated, true)].into());
             format!("node {isolated} alone")
         }
         2 => {
-            let sides: HashMap<_, _> = (1..=count).map(|id| (id, rng.below(2) == 0)).collect();
+            let sides: HashMap<_, _> = (1..=count).map(|id| (id, rng.u64(..2) == 0)).collect();
             faults.partition(sides.clone());
             format!("sides {sides:?}")
         }
         3 | 4 => {
-            let victim = if rng.below(2) == 0 { cluster.current_leader().unwrap_or(random_node) } else { random_node };
+            let victim = if rng.u64(..2) == 0 { cluster.current_leader().unwrap_or(random_node) } else { random_node };
             if down.len() < minority && !down.contains(&victim) {
                 cluster.kill(victim);
                 down.push(victim);
@@ -177,14 +166,14 @@ fn inject_fault(rng: &mut Rng, cluster: &Cluster, faults: &RandomFaults, down: &
             format!("node {restarted:?} back")
         }
         7 => {
-            let (lost, slow) = (rng.below(100) as u32, rng.below(300) as u32);
+            let (lost, slow) = (rng.u64(..100) as u32, rng.u64(..300) as u32);
             faults.set_rates(lost, slow);
             format!("weather {lost}, {slow}")
         }
         8 if count > 3 => {
             let mut voters: BTreeSet<NodeId> = (1..=count).collect();
-            for _ in 0..rng.below(3) {
-                voters.remove(&(rng.below(count) + 1));
+            for _ in 0..rng.u64(..3) {
+                voters.remove(&(rng.u64(..count) + 1));
             }
             if let Some(leader) = cluster.current_leader().and_then(|id| cluster.node(id)) {
                 let change = async {
@@ -216,7 +205,7 @@ fn run(seed: u64, count: u64, seconds: u64) {
     let (faults, stop) = (Arc::new(RandomFaults::new(seed)), AtomicBool::new(false));
     let after = SnapshotAfter { entries: 150, bytes: 1 << 30 };
     let cluster = Cluster::new(faults.clone(), after, Duration::from_secs(2)).bootstrap(3, count);
-    let mut rng = Rng(!seed);
+    let mut rng = Rng::with_seed(!seed);
     let history: BTreeMap<Mark, Outcome> = thread::scope(|scope| {
         let stop_clients = StopOnDrop(&stop);
         let clients: Vec<_> = (0..CLIENTS)
@@ -229,7 +218,7 @@ fn run(seed: u64, count: u64, seconds: u64) {
             .collect();
         let (end, mut down) = (Instant::now() + Duration::from_secs(seconds), Vec::new());
         while Instant::now() < end && !clients.iter().any(|client| client.is_finished()) {
-            thread::sleep(Duration::from_millis(200 + rng.below(500)));
+            thread::sleep(Duration::from_millis(200 + rng.u64(..500)));
             let what = inject_fault(&mut rng, &cluster, &faults, &mut down, count);
             println!("seed {seed}: {what}");
         }

@@ -293,11 +293,10 @@ mod tests {
     #[test]
     fn random_reads_prefetch_almost_nothing() {
         let mut reads = ReadStreams::default();
-        let mut seed = 7_u64;
+        let mut random = fastrand::Rng::with_seed(7);
         let mut suggested = 0;
         for _ in 0..1000 {
-            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            let offset = (seed >> 20) % (1 << 18) * 4096;
+            let offset = random.u64(..1 << 18) * 4096;
             suggested += reads.on_read(offset, 4096, 1 << 30, MIB, 8).len();
         }
         assert!(suggested < 50, "{suggested} chunks for 1000 random reads");

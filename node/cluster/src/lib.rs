@@ -10,6 +10,9 @@ pub mod codec;
 mod compat;
 pub mod control;
 #[cfg(feature = "member")]
+#[doc(hidden)]
+pub mod host;
+#[cfg(feature = "member")]
 pub mod identity;
 #[cfg(feature = "member")]
 pub mod join;

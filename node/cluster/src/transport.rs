@@ -24,7 +24,7 @@ use forebay_meta::{
     },
     state::NodeId,
 };
-use forebay_telemetry::{trace, trace::Call};
+use forebay_telemetry::{panics::permanent, trace, trace::Call};
 use futures_util::stream;
 use hyper_util::rt::TokioIo;
 use parking_lot::{Mutex, RwLock};
@@ -103,6 +103,14 @@ pub struct PeerAuth {
     /// The channel binding, known only to the two ends of this connection.
     pub binding: [u8; BINDING_BYTES],
     pub address: SocketAddr,
+}
+
+impl PeerAuth {
+    /// A connection without a certificate. Not part of the stable interface.
+    #[doc(hidden)]
+    pub fn anonymous(binding: [u8; BINDING_BYTES], address: SocketAddr) -> Self {
+        Self { chain: None, binding, address }
+    }
 }
 
 /// The handler of the join endpoint.
@@ -198,7 +206,7 @@ impl ControlListener {
             .max_connection_age_grace(JOIN_CALL_TIMEOUT);
         control.serve(server.add_service(service), incoming);
         let stop = control.stop.clone();
-        control.tasks.lock().spawn(accept(listener, routes, metrics, stop));
+        control.tasks.lock().spawn(permanent("the control port", accept(listener, routes, metrics, stop)));
         Ok(Arc::new(control))
     }
 
@@ -258,7 +266,7 @@ impl ControlListener {
         let incoming = stream::unfold(incoming, async |mut incoming| Some((incoming.recv().await?, incoming)));
         let stop = self.stop.clone();
         self.tasks.lock().spawn(async move {
-            let server = router.serve_with_incoming(incoming);
+            let server = permanent("the control server", router.serve_with_incoming(incoming));
             tokio::select! {
                 result = server => if let Err(error) = result {
                     tracing::warn!(%error, "control server failed");

@@ -31,6 +31,7 @@ use forebay_cluster::{
 };
 use forebay_meta::state::{FileKey, NodeId, NodeState};
 use forebay_proto::cluster::{Ring as Placement, Stripe};
+use forebay_telemetry::panics::permanent;
 use forebay_vfs::{FileAttributes, ObjectId, SourceError};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, mpsc, watch};
@@ -504,7 +505,7 @@ impl Coherence {
         mut leases: watch::Receiver<Option<NodeLease>>,
     ) {
         let (sender, receiver) = mpsc::unbounded_channel();
-        tokio::spawn(self.clone().run_handovers(receiver));
+        tokio::spawn(permanent("the handover of files", self.clone().run_handovers(receiver)));
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         for round in 1_u64.. {

@@ -17,14 +17,11 @@ const NODES: u64 = 4;
 const FILES: u64 = 6;
 const NODE_LEASE_MS: u64 = 3_000;
 
-struct Random(u64);
+struct Random(fastrand::Rng);
 
 impl Random {
     fn below(&mut self, below: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % below
+        self.0.u64(..below)
     }
 
     fn chance(&mut self, percent: u64) -> bool {
@@ -106,7 +103,8 @@ struct Mutation {
 struct Node {
     owner: Owner,
     holder: GrantHolder,
-    cache: HashMap<FileKey, u64>,
+    /// Versions, each with the number of the request that obtained it.
+    cache: HashMap<FileKey, (u64, u64)>,
     owned: HashMap<FileKey, u64>,
     mutations: BTreeMap<MutationId, Mutation>,
     /// The speed of its clock, in thousandths of real time.
@@ -172,7 +170,7 @@ fn placement(epoch: u64, members: &BTreeSet<NodeId>) -> OwnerFn {
 
 impl World {
     fn new(seed: u64, fault: Fault) -> World {
-        let random = Random(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1);
+        let random = Random(fastrand::Rng::with_seed(seed));
         let mut world = World {
             random,
             now: 0,
@@ -384,7 +382,7 @@ impl World {
             Message::ReadReply { request, read, reply } => {
                 let grant = reply.and_then(|(_, incarnation)| Some((from, incarnation?)));
                 if node.holder.finish_request(request, grant) {
-                    node.cache.insert(request.file, reply.expect("a grant comes with a response").0);
+                    node.cache.insert(request.file, (reply.expect("a grant comes with a response").0, request.number));
                 }
                 if let Some((version, _)) = reply {
                     self.read_ended(to, read, version);
@@ -471,7 +469,8 @@ impl World {
             return;
         }
         let clock = node.clock(self.now);
-        let cached = node.holder.has_valid_grant(file, clock).then(|| node.cache[&file]);
+        let grant = node.holder.valid_grant(file, clock);
+        let cached = node.cache.get(&file).filter(|(_, number)| Some(*number) == grant).map(|(version, _)| *version);
         self.reads.push((file, self.floor.get(&file).copied().unwrap_or(0)));
         let read = self.reads.len() - 1;
         if let Some(version) = cached {

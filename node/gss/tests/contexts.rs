@@ -12,7 +12,7 @@ use kdc::keytab;
 fn with_a_realm() {
     let users = ["root", "host/render7.example", "outsider"];
     let services = ["host/cache.example", "nfs/cache.example"];
-    kdc::run_ignored_tests(&[("nfs", &services), ("host", &["host/other.example"]), ("users", &users)]).unwrap();
+    kdc::run_ignored_tests("", &[("nfs", &services), ("host", &["host/other.example"]), ("users", &users)]).unwrap();
 }
 
 /// Establishes a context and returns its acceptor and initiator ends.

@@ -4,7 +4,6 @@
 //! amounts decay exponentially. A full ranking drops its less busy half.
 
 use std::{
-    cell::Cell,
     collections::HashMap,
     sync::atomic::{AtomicU32, Ordering},
 };
@@ -123,13 +122,6 @@ pub struct Activity {
     tables: Mutex<Tables>,
 }
 
-/// A cheap random number. A counter would miss calls that repeat with its period.
-fn random() -> u32 {
-    thread_local!(static STATE: Cell<u64> = const { Cell::new(0) });
-    STATE.set(STATE.get().wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407));
-    (STATE.get() >> 32) as u32
-}
-
 impl Activity {
     /// The number of calls for which this one stands, or `None` if it is not sampled.
     pub(crate) fn sample(&self, usage: &Usage<u64>) -> Option<f64> {
@@ -137,7 +129,8 @@ impl Activity {
             return Some(1.0);
         }
         let bits = self.interval_bits.load(Ordering::Relaxed);
-        (random().leading_zeros() >= bits).then(|| f64::from(1 << bits))
+        // A counter would miss calls that repeat with its period.
+        (fastrand::u32(..).leading_zeros() >= bits).then(|| f64::from(1 << bits))
     }
 
     #[cold]

@@ -210,7 +210,7 @@ mod tests {
     /// Simulates rebalancing behind a load balancer that picks at random among the first `open` nodes. Returns the
     /// number of migrations, and the second from which the distribution stayed even.
     fn simulate(mut counts: Vec<usize>, open: usize, seconds: u32, seed: u64) -> (usize, Option<u32>) {
-        let mut random = seed;
+        let mut random = fastrand::Rng::with_seed(seed);
         let mut rebalancers = vec![Rebalancer::default(); counts.len()];
         let (mut migrations, mut even) = (0, None);
         for second in 0..seconds {
@@ -222,9 +222,8 @@ mod tests {
             let snapshot = counts.clone();
             for (node, rebalancer) in rebalancers.iter_mut().enumerate() {
                 if rebalancer.try_migrate(snapshot[node], &snapshot) {
-                    random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
                     counts[node] -= 1;
-                    counts[(random >> 33) as usize % open] += 1;
+                    counts[random.usize(..open)] += 1;
                     migrations += 1;
                 }
             }

@@ -31,6 +31,8 @@ const REMOVABLE_AFTER_MS: u64 = 16 * 60_000;
 pub(crate) struct Identity {
     pub host: String,
     pub version: String,
+    /// Empty for release 0.1.0.
+    pub commit: String,
     pub uptime_seconds: u64,
     pub clients: usize,
     /// The size of its NVMe store, or else of its RAM cache.
@@ -65,6 +67,7 @@ pub(super) fn identity(admin: &AdminState) -> Identity {
     Identity {
         host: std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned(),
         version: env!("CARGO_PKG_VERSION").into(),
+        commit: env!("FOREBAY_COMMIT").into(),
         uptime_seconds: admin.server.now().0 / 1000,
         clients: admin.server.clients.lock().counts().0,
         cache_bytes: cache_bytes(admin),

@@ -1,13 +1,16 @@
 //! Metrics of the build, the process and the node's place in the cluster.
 
+use forebay_telemetry::panics;
+
 use super::{AdminState, doctor::sample::process_now};
 
 pub(super) fn render(admin: &AdminState) -> String {
     let (process, flag) = (process_now(), |is_set: bool| f64::from(u8::from(is_set)));
-    let build = format!("{{version=\"{}\"}}", env!("CARGO_PKG_VERSION"));
+    let build = format!("{{version=\"{}\",commit=\"{}\"}}", env!("CARGO_PKG_VERSION"), env!("FOREBAY_COMMIT"));
     let leads = admin.server.plane.group().status().leads;
     let metrics = [
-        ("forebay_build_info", "gauge", "The release, as a label.", build.as_str(), 1.0),
+        ("forebay_build_info", "gauge", "The release and its commit, as labels.", build.as_str(), 1.0),
+        ("forebay_panics_total", "counter", "Panics, each of which is a bug.", "", panics::count() as f64),
         ("forebay_leader", "gauge", "Whether this node is the Raft leader.", "", flag(leads)),
         (
             "forebay_quorum",

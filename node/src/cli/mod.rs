@@ -40,9 +40,11 @@ use forebay_telemetry::{
 };
 use tracing_subscriber::{EnvFilter, field::MakeExt as _, fmt::format};
 
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("FOREBAY_COMMIT"), ")");
+
 /// A distributed NFS read cache: the server and its administration commands.
 #[derive(Debug, Parser)]
-#[command(name = "forebay", version, about, arg_required_else_help = true, max_term_width = 100)]
+#[command(name = "forebay", version = VERSION, about, arg_required_else_help = true, max_term_width = 100)]
 #[command(
     after_help = "Example:\n  forebay serve --export /tools=filer:/vol/tools --cache /var/cache/forebay\n  forebay status"
 )]
@@ -145,12 +147,15 @@ pub fn main(command: Command) -> ExitCode {
 }
 
 /// Sets up logging to standard error. `FOREBAY_LOG` sets the filter, such as `debug` or `forebay_server::front=trace`.
-/// openraft logs only errors, unless the filter names it.
+/// openraft logs only errors, unless the filter names it. Panics are always logged.
 fn log(default: &str, format: LogFormat) {
     let chosen = std::env::var("FOREBAY_LOG").unwrap_or_else(|_| default.to_owned());
     let directives = if chosen.contains("openraft") { chosen.clone() } else { format!("{chosen},openraft=error") };
     let filter = EnvFilter::try_new(directives).unwrap_or_else(|_| EnvFilter::new(default));
-    let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
+    let filter = filter.add_directive("forebay_telemetry::panics=error".parse().expect("the directive is valid"));
+    // Reporting a failed write to the same stream would panic.
+    let lines =
+        tracing_subscriber::fmt().log_internal_errors(false).with_env_filter(filter).with_writer(std::io::stderr);
     let formatter = format::Format::default().with_target(false);
     match format {
         LogFormat::Text => {

@@ -41,7 +41,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
         Arguments::List { node, json: false } => {
             let text = fetch(node.admin, "/v1/nodes", 10)?;
             let list: NodeList = serde_json::from_str(&text).context("cannot decode the node's response")?;
-            let headings = ["NODE", "HOST", "STATE", "ROLE", "RELEASE", " UP", " CLIENTS", "ZONE", "NFS", ""];
+            let headings = ["NODE", "HOST", "STATE", "ROLE", "RELEASE", " UP", " CLIENTS", "ZONE", "NFS", "COMMIT", ""];
             print!("{}", table::render(&headings, list.nodes.into_iter().map(row)));
         }
     }
@@ -49,11 +49,11 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
 }
 
 fn row(NodeRow { member, is_leader, identity, error }: NodeRow) -> Vec<String> {
-    let [host, version, up, clients] = identity.map_or_else(
-        || ["-"; 4].map(String::from),
-        |it| [it.host, it.version, duration(it.uptime_seconds), it.clients.to_string()],
+    let [host, version, up, clients, commit] = identity.map_or_else(
+        || ["-"; 5].map(String::from),
+        |it| [it.host, it.version, duration(it.uptime_seconds), it.clients.to_string(), it.commit],
     );
     let role = if is_leader { "leader".into() } else { member.role };
     let note = error.map(|error| format!("no response: {error}")).unwrap_or_default();
-    vec![member.node.to_string(), host, member.state, role, version, up, clients, member.zone, member.nfs, note]
+    vec![member.node.to_string(), host, member.state, role, version, up, clients, member.zone, member.nfs, commit, note]
 }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use forebay_cluster::join::JoinError;
-use forebay_telemetry::trace::log::LogFormat;
+use forebay_telemetry::{panics, trace::log::LogFormat};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -20,6 +20,9 @@ use crate::{
     fleet::Fleet,
     run, source,
 };
+
+/// How long a node may take to exit after a permanent task has panicked.
+const CLOSE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -241,6 +244,7 @@ impl Arguments {
 /// Serves until SIGTERM or SIGINT.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     super::log("info", arguments.log_format);
+    panics::log_and_count();
     let (config, interop) = arguments.resolve()?;
     check::warnings(&config)
         .into_iter()
@@ -254,7 +258,17 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let metrics = PrometheusBuilder::new().install_recorder()?;
     let is_local = |export: &ExportConfig| matches!(export.source, SourceConfig::Local(_));
     let runtime = super::runtime(config.exports.iter().any(is_local))?;
-    let result = runtime.block_on(serve(arguments, config, &interop, metrics));
+    let result = runtime.block_on(async {
+        tokio::select! {
+            result = serve(arguments, config, &interop, metrics) => result,
+            // A node that serves closes its metadata store first, unless that hangs.
+            task = async {
+                let task = panics::lost_task().await;
+                tokio::time::sleep(CLOSE_TIMEOUT).await;
+                task
+            } => Err(anyhow::anyhow!("{task} has panicked")),
+        }
+    });
     // A call on a dead disk cannot be cancelled; its thread must not hold up the exit.
     runtime.shutdown_timeout(std::time::Duration::from_millis(500));
     result.map_err(|error| match error.downcast_ref() {

@@ -13,6 +13,7 @@ use forebay_meta::{
     Command, Reply,
     state::{EXPORT_ROWS_MAX, ExportRecord, Feature},
 };
+use forebay_telemetry::panics::permanent;
 use forebay_vfs::{SourceError, remote::RequestContext};
 use futures_util::{StreamExt, stream};
 use tokio::task::JoinSet;
@@ -45,8 +46,15 @@ pub(super) async fn run(exports: Arc<Exports>) {
                 exports.scan_errors.lock().remove(&key);
             }
             for (key, record) in current.iter().filter(|(key, _)| table::is_rule(key)) {
-                let start =
-                    || (record.clone(), tasks.spawn(scan_repeatedly(exports.clone(), key.clone(), record.clone())));
+                let start = || {
+                    (
+                        record.clone(),
+                        tasks.spawn(permanent(
+                            "export discovery",
+                            scan_repeatedly(exports.clone(), key.clone(), record.clone()),
+                        )),
+                    )
+                };
                 running.entry(key.clone()).or_insert_with(start);
             }
             let orphans = current.keys().filter(|key| table::first_origin(&current, key).is_none());

@@ -19,6 +19,7 @@ use std::{
 use forebay_cluster::control::ThisNode;
 use forebay_meta::state::{ADDRESSES_MAX, AddressChange, AddressOffer, Feature, State};
 use forebay_server::server::Server;
+use forebay_telemetry::panics::permanent;
 use parking_lot::Mutex;
 use tokio::{sync::mpsc, task::JoinSet, time::sleep};
 use tokio_util::sync::CancellationToken;
@@ -146,7 +147,7 @@ impl Floating {
                 let (release, releases) = mpsc::channel(1);
                 cx.dispatcher.inboxes.lock().insert(address, Inbox { release, sighting: None });
                 let holding = Holder { context: cx.clone(), address, link }.run(releases, stop.clone());
-                holders.spawn(async move { (address, holding.await) });
+                holders.spawn(permanent("the holder of a floating address", async move { (address, holding.await) }));
             }
         }
         while holders.join_next().await.is_some() {}

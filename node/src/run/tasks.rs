@@ -9,6 +9,7 @@ use forebay_server::{
     ops::{layouts, recalls},
     server::Server,
 };
+use forebay_telemetry::panics::permanent;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -56,8 +57,8 @@ impl BackgroundTasks {
         if let Some(monitor) = listeners.monitor {
             tasks.spawn_until_stopped(admin::serve_monitor(monitor, state.clone()));
         }
-        tasks.tracker.spawn(admin::serve(listeners.admin, state, tasks.stop.clone()));
-        tasks.tracker.spawn(tick(server.clone(), metrics, tasks.stop.clone()));
+        tasks.tracker.spawn(permanent("the admin port", admin::serve(listeners.admin, state, tasks.stop.clone())));
+        tasks.tracker.spawn(permanent("the expiry of leases", tick(server.clone(), metrics, tasks.stop.clone())));
         tasks.spawn_until_stopped(recalls::watch(server.clone()));
         tasks.spawn_until_stopped(forebay_server::ops::lock::migrate(server.clone()));
         let collected = server.clone();
@@ -66,14 +67,17 @@ impl BackgroundTasks {
             tasks.spawn_until_stopped(encryption::reload_on_change(offered, tls, encryption::RELOAD_INTERVAL));
         }
         if config.nfs3 && !interop.is_port_mapper_off {
-            tasks.tracker.spawn(portmapper::register(nfs, tasks.stop.clone()));
+            tasks.tracker.spawn(permanent("the port mapper", portmapper::register(nfs, tasks.stop.clone())));
         }
         if let Some(floating) = floating {
-            tasks.tracker.spawn(floating.run(tasks.stop.clone()));
+            tasks.tracker.spawn(permanent("floating addresses", floating.run(tasks.stop.clone())));
         }
         if let Some(cluster) = cluster {
             tasks.spawn_until_stopped(floating::assign(ThisNode::clone(&cluster)));
-            tasks.tracker.spawn(follow_clients(server.clone(), cluster.lease.clone(), tasks.stop.clone()));
+            tasks.tracker.spawn(permanent(
+                "client migration",
+                follow_clients(server.clone(), cluster.lease.clone(), tasks.stop.clone()),
+            ));
             tasks.spawn_until_stopped(layouts::recall_on_ring_change(server.clone()));
             let rebalance = interop.rebalance;
             let has_balancer = move || match rebalance {
@@ -90,7 +94,7 @@ impl BackgroundTasks {
 
     /// Spawns a task that does not watch the token itself, and may be dropped at any await.
     fn spawn_until_stopped(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tracker.spawn(self.stop.clone().run_until_cancelled_owned(task));
+        self.tracker.spawn(permanent("a background task", self.stop.clone().run_until_cancelled_owned(task)));
     }
 
     /// Cancels all tasks, and waits for them for a limited time.

@@ -29,6 +29,7 @@ use forebay_sources::{
     metered::MeteredSource,
 };
 use forebay_store::{Cache, CacheOptions, OpenError, QUEUE_BYTES, StoreOptions};
+use forebay_telemetry::panics::permanent;
 use forebay_vfs::{
     SourceError,
     referral::Referral,
@@ -277,7 +278,10 @@ impl RemoteSources {
         self.locate(&source);
         if !is_derived {
             let checking = source.root_check.clone().run(Arc::downgrade(&source.metered));
-            tokio::spawn(self.stop.clone().run_until_cancelled_owned(checking));
+            tokio::spawn(permanent(
+                "the check of an export's root",
+                self.stop.clone().run_until_cancelled_owned(checking),
+            ));
         }
         if let Some(chunks) = self.chunks.get() {
             chunks.add(&source.cached);

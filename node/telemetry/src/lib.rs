@@ -4,5 +4,6 @@
 
 mod compat;
 pub mod metrics;
+pub mod panics;
 pub mod text;
 pub mod trace;

@@ -12,7 +12,7 @@ use forebay_proto::{
 
 use crate::{
     common::{Lab, done, nfs3_client::Client, no_squash, ops::*, run, status},
-    session, start,
+    kerberos::{session, start},
 };
 
 fn lab() -> Lab {

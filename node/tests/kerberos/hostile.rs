@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use fastrand::Rng;
+use forebay_chaos::lab::kdc::keytab;
 use forebay_node::{
     client::{Connection, compound_record},
     kerberos,
@@ -18,16 +20,12 @@ use forebay_proto::{
 use tokio::{io::AsyncReadExt as _, net::TcpStream};
 
 use crate::{
-    authenticate,
     common::{
         Lab, done,
         kerberos::{init, receive, send},
-        no_panics,
         ops::{at_then, getfh},
-        watch_panics,
     },
-    kdc::keytab,
-    session, start,
+    kerberos::{authenticate, session, start},
 };
 
 const SERVICES: [GssService; 3] = [GssService::None, GssService::Integrity, GssService::Privacy];
@@ -110,11 +108,10 @@ async fn vouched_credential_from_client_is_rejected() {
 #[tokio::test]
 #[ignore = "with_a_realm runs it"]
 async fn mutated_calls_do_not_disturb_other_clients() {
-    watch_panics();
     let lab = Lab::default();
     let running = start(&lab).await;
     let witness = session(running.address, "bin", GssService::Privacy).await.unwrap();
-    let mut random = crate::common::random::Random(0x5eed);
+    let mut random = Rng::with_seed(0x5eed);
     let ops = compound_record(3, &Credential::None, 2, &[Op::PutRootFh(())]).to_bytes();
     let mut gss_clients = Vec::new();
     for service in SERVICES {
@@ -125,13 +122,13 @@ async fn mutated_calls_do_not_disturb_other_clients() {
             3 => init(&[0x60, 0x28, 6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x12, 1, 2, 2, 1, 0, 0x6e, 0x82]),
             service => gss_clients[service].wrap(&ops),
         };
-        for _ in 0..=random.below(4) {
-            let offset = random.below(record.len() as u64) as usize;
-            match random.below(4) {
+        for _ in 0..=random.u64(..4) {
+            let offset = random.u64(..record.len() as u64) as usize;
+            match random.u64(..4) {
                 0 => record.truncate(offset.max(28)),
                 1 => record[offset & !3..].iter_mut().take(4).for_each(|byte| *byte = 0xff),
                 2 => record.extend([7; 5]),
-                _ => record[offset] ^= 1 << random.below(8),
+                _ => record[offset] ^= 1 << random.u64(..8),
             }
         }
         let mut stream = TcpStream::connect(running.address).await.unwrap();
@@ -139,7 +136,6 @@ async fn mutated_calls_do_not_disturb_other_clients() {
         let _ = tokio::time::timeout(Duration::from_secs(5), receive(&mut stream)).await.expect("no reply or close");
     }
     done(&witness, at_then("", [getfh()])).await;
-    no_panics();
 }
 
 #[tokio::test]

@@ -2,6 +2,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt as _, sync::Arc, time::Duration};
 
+use forebay_chaos::lab::kdc::keytab;
 use forebay_node::client::{CallError, Connection, Session, SessionOptions};
 use forebay_proto::{
     nfs4::{Op, OpReply, Stateid, Status, ops::sequence::SequenceArgs},
@@ -9,10 +10,9 @@ use forebay_proto::{
 };
 
 use crate::{
-    USERS, authenticate,
     common::{kerberos::GssClient, ops},
     farm::Farm,
-    kdc::keytab,
+    kerberos::{USERS, authenticate},
 };
 
 fn three_nodes() -> Farm {

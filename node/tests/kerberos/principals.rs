@@ -16,9 +16,8 @@ use forebay_proto::{
 };
 
 use crate::{
-    MACHINE, USERS, authenticate,
     common::{Lab, done, ops::*, status},
-    session, start,
+    kerberos::{MACHINE, USERS, authenticate, session, start},
 };
 
 const ALL: [GssService; 3] = [GssService::None, GssService::Integrity, GssService::Privacy];

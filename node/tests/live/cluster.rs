@@ -1,14 +1,13 @@
 //! Any node reports on the whole cluster. Actions require the admin token.
 
 use forebay_node::admin::doctor::{ClusterDiagnosis, Severity};
+use forebay_proto::nfs4::Stateid;
 
 use crate::{
-    ADMIN_TOKEN,
     common::{ops, run_retrying},
     farm::Farm,
-    forebay, live, node_id, output_text, row,
+    live::{ADMIN_TOKEN, forebay, live, node_id, output_text, row},
 };
-use forebay_proto::nfs4::Stateid;
 
 fn three_nodes() -> Farm {
     let mut farm = Farm::new(3);

@@ -9,7 +9,10 @@ use std::{
 
 use serde_json::Value;
 
-use crate::{farm::Farm, forebay, operations::run, output_text};
+use crate::{
+    farm::Farm,
+    live::{forebay, operations::run, output_text},
+};
 
 const MIB: u64 = 1 << 20;
 

@@ -12,7 +12,7 @@ use crate::{common::ops, farm::Farm};
 const TREE: [(&str, usize, u32); 3] = [("tools", 40, 256), ("models", 60, 1024), ("scratch", 60, 512)];
 const PAUSE: Duration = Duration::from_millis(40);
 
-pub struct Load(JoinSet<()>);
+pub struct Load(#[expect(dead_code, reason = "the tasks end when it is dropped")] JoinSet<()>);
 
 /// Creates the files. Call it before the nodes start, since recently modified files have tentative versions.
 pub fn create_files(farm: &Farm) {

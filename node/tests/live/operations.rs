@@ -23,7 +23,7 @@ use tokio::{
 use crate::{
     common::{credential, ops, run_retrying},
     farm::Farm,
-    forebay, node_id, output_text,
+    live::{forebay, node_id, output_text},
 };
 
 fn cluster(nodes: usize, options: &'static str) -> Farm {

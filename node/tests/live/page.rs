@@ -4,7 +4,15 @@
 
 use std::time::Duration;
 
-use crate::{ADMIN_TOKEN, browser::Browser, farm::Farm, load, load::Load, node_id};
+use crate::{
+    farm::Farm,
+    live::{
+        ADMIN_TOKEN,
+        browser::Browser,
+        load::{self, Load},
+        node_id,
+    },
+};
 
 /// Starts one of three nodes in three zones, with an NVMe store and exports of one source. Only the first node has an
 /// admin token.

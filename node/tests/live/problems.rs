@@ -12,7 +12,10 @@ use std::{
 use forebay_chaos::lab::net::Net;
 use forebay_node::client::{Session, SessionOptions};
 
-use crate::{ADMIN_TOKEN, browser::Browser, farm::Farm, forebay, live, output_text};
+use crate::{
+    farm::Farm,
+    live::{ADMIN_TOKEN, browser::Browser, forebay, live, output_text},
+};
 
 /// Waits until the node's metric, its live view, `top`, `status` and `doctor` all show the problem `what`, whose
 /// description contains `cause`. Returns whether the commands have succeeded.
@@ -196,8 +199,7 @@ fn admin_port_without_a_token_is_a_problem_unless_it_is_on_loopback() {
     {
         let serve =
             ["serve", "--export", &export, "--admin", admin, "--monitor", &format!("{}:9050", net.server_address())];
-        let mut node =
-            in_net(token, &serve).arg("--data-dir").arg(&data).stderr(std::process::Stdio::null()).spawn().unwrap();
+        let mut node = in_net(token, &serve).arg("--data-dir").arg(&data).spawn().unwrap();
         let metrics = (0..200).find_map(|_| {
             std::thread::sleep(Duration::from_millis(100));
             net.get(monitor, "/metrics").ok()

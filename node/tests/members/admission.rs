@@ -1,6 +1,10 @@
 //! Nodes that are refused admission to a cluster.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration, time::SystemTime};
+use std::{
+    net::SocketAddr,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use bytes::Bytes;
 use forebay_meta::state::NodeId;

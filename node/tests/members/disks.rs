@@ -107,7 +107,9 @@ async fn node_with_full_disk_exits_with_reason_and_recovers() {
             });
             granted.extend(futures_util::future::join_all(requests).await.into_iter().flatten());
             next += CONCURRENCY;
-            if let Some(code) = farm.nodes[full].as_mut().unwrap().exit_code() {
+            if let Some(code) =
+                farm.nodes[full].as_mut().unwrap().exit_status().map(|status| status.code().unwrap_or(-1))
+            {
                 break code;
             }
         };

@@ -503,7 +503,7 @@ fn spot_notice_stops_node_during_bootstrap() {
     warned.store(true, std::sync::atomic::Ordering::Relaxed);
     let begun = Instant::now();
     let status = loop {
-        if let Some(status) = farm.nodes[0].as_mut().unwrap().exit_code() {
+        if let Some(status) = farm.nodes[0].as_mut().unwrap().exit_status().map(|status| status.code().unwrap_or(-1)) {
             break status;
         }
         assert!(begun.elapsed() < Duration::from_secs(20), "{}", farm.log(0));

@@ -2,22 +2,19 @@
 
 use std::{
     net::SocketAddr,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, OnceLock},
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
+use forebay_fixtures::link::Link;
 use forebay_node::client::{Session, SessionOptions};
 use forebay_proto::{
     nfs3,
     nfs4::{Stateid, Status},
     xdr::Opaque,
 };
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, TcpStream},
-    sync::watch,
-    time::sleep,
-};
+use tokio::time::sleep;
 
 use crate::{
     common::{credential, eventually, nfs3_client::Client, ops, run_retrying},
@@ -26,58 +23,35 @@ use crate::{
 
 /// A network path to the source that holds back the first connection on which each marker is sent.
 struct Path {
-    address: SocketAddr,
+    link: Link,
     markers: Arc<Mutex<Vec<String>>>,
-    healed: watch::Sender<bool>,
+    healed: Arc<OnceLock<()>>,
 }
 
 impl Path {
     /// With `delivers_late` the held bytes reach the source after [`Path::heal`], even if their sender has reset the
     /// connection. Otherwise they are lost with the connection, and the sender may retransmit.
-    async fn to(source: SocketAddr, delivers_late: bool) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let path = Self {
-            address: listener.local_addr().unwrap(),
-            markers: Arc::default(),
-            healed: watch::Sender::new(false),
-        };
-        let (markers, healed) = (path.markers.clone(), path.healed.subscribe());
-        tokio::spawn(async move {
-            while let Ok((node, _)) = listener.accept().await {
-                tokio::spawn(forward(node, source, markers.clone(), healed.clone(), delivers_late));
-            }
+    fn to(source: SocketAddr, delivers_late: bool) -> Self {
+        let shared = <(Arc<Mutex<Vec<String>>>, Arc<OnceLock<()>>)>::default();
+        let (markers, healed) = shared.clone();
+        let link = Link::start(([127, 0, 0, 1], 0).into(), &[source], move |_, _| {
+            let (markers, healed) = shared.clone();
+            let hold = move |bytes: Bytes| {
+                let text = String::from_utf8_lossy(&bytes);
+                if markers.lock().unwrap().extract_if(.., |marker| text.contains(&*marker)).count() == 0 {
+                    return Some(bytes);
+                }
+                healed.wait();
+                delivers_late.then_some(bytes)
+            };
+            [Box::new(hold), Box::new(Some)]
         });
-        path
+        Self { link: link.unwrap(), markers, healed }
     }
 
     fn heal(&self) {
-        self.healed.send_replace(true);
+        self.healed.set(()).unwrap();
     }
-}
-
-async fn forward(
-    node: TcpStream,
-    source: SocketAddr,
-    markers: Arc<Mutex<Vec<String>>>,
-    mut healed: watch::Receiver<bool>,
-    delivers_late: bool,
-) -> std::io::Result<()> {
-    let (mut from_node, mut to_node) = node.into_split();
-    let (mut from_source, mut to_source) = TcpStream::connect(source).await?.into_split();
-    let replies = tokio::spawn(async move { tokio::io::copy(&mut from_source, &mut to_node).await });
-    let mut buffer = vec![0; 1 << 16];
-    while let length @ 1.. = from_node.read(&mut buffer).await? {
-        let text = String::from_utf8_lossy(&buffer[..length]).into_owned();
-        if markers.lock().unwrap().extract_if(.., |marker| text.contains(&*marker)).count() > 0 {
-            let _ = healed.wait_for(|healed| *healed).await;
-            if !delivers_late {
-                replies.abort();
-                break;
-            }
-        }
-        to_source.write_all(&buffer[..length]).await?;
-    }
-    Ok(())
 }
 
 /// Returns `false` if the node closes the connection.
@@ -107,10 +81,10 @@ async fn write4(session: &Session, export: &str, file: &str, text: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write_of_a_failed_node_does_not_overwrite_later_writes() {
     let mut farm = Farm::new(3);
-    let (v4, v3) = (Path::to(farm.source_address(), true).await, Path::to(farm.source_address(), false).await);
+    let (v4, v3) = (Path::to(farm.source_address(), true), Path::to(farm.source_address(), false));
     let exports = [
-        format!("--export=/over4=nfs://{}/tree,no_root_squash", v4.address),
-        format!("--export=/over3=nfs3://{}/tree,no_root_squash,mountport={}", v3.address, v3.address.port()),
+        format!("--export=/over4=nfs://{}/tree,no_root_squash", v4.link.address),
+        format!("--export=/over3=nfs3://{}/tree,no_root_squash,mountport={}", v3.link.address, v3.link.address.port()),
     ];
     (0..3).for_each(|node| farm.start_with(node, &exports));
     tokio::task::block_in_place(|| {
@@ -131,13 +105,11 @@ async fn write_of_a_failed_node_does_not_overwrite_later_writes() {
         // The calls that precede this WRITE must not queue behind the other one.
         eventually("the NFSv3 WRITE is sent", || !path.markers.lock().unwrap().contains(&text(by_v3, 2))).await;
         sleep(Duration::from_millis(300)).await;
-        tokio::spawn(async move { write4(&session, export, by_v4, &text(by_v4, 2)).await });
+        let write = ops::at_then(&format!("{export}/{by_v4}"), [ops::write(Stateid::ANONYMOUS, 0, text(by_v4, 2))]);
+        tokio::spawn(async move { session.try_call(write).await });
     }
-    let began = Instant::now();
-    while files.iter().any(|(_, path, ..)| !path.markers.lock().unwrap().is_empty()) {
-        assert!(began.elapsed() < Duration::from_secs(20), "the WRITEs were not sent");
-        sleep(Duration::from_millis(20)).await;
-    }
+    eventually("the WRITEs are sent", || files.iter().all(|(_, path, ..)| path.markers.lock().unwrap().is_empty()))
+        .await;
     farm.freeze(0);
     // NFSv3 clients move at once, while the first node still has its lease.
     for (export, _, _, file) in files {

@@ -12,13 +12,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use fastrand::Rng;
 use forebay_node::client::{CallError, Session, SessionOptions};
 use forebay_proto::nfs4::{LockType, Op, OpReply, Stateid, Status, open, ops::lock::LockReply};
 
-use crate::{
-    common::{ops, random::Random},
-    farm::Farm,
-};
+use crate::{common::ops, farm::Farm};
 
 const CLIENTS: usize = 6;
 /// Longer than any node outage in this test.
@@ -74,7 +72,7 @@ struct Client {
     session: Option<Session>,
     open: Option<Stateid>,
     lock: Option<Stateid>,
-    random: Random,
+    random: Rng,
     began: Instant,
     record: Arc<Record>,
 }
@@ -172,7 +170,7 @@ impl Client {
             if self.take_and_hold(&stop).await.is_err() {
                 self.session = None;
             }
-            tokio::time::sleep(Duration::from_millis(1 + self.random.below(15))).await;
+            tokio::time::sleep(Duration::from_millis(1 + self.random.u64(..15))).await;
         }
     }
 
@@ -189,7 +187,7 @@ impl Client {
         self.lock = Some(lock);
         let begin = self.began.elapsed();
         // Most locks are held briefly; some are held across a node failure.
-        let length = if self.random.below(20) == 0 { 300 + self.random.below(3_000) } else { self.random.below(20) };
+        let length = if self.random.u64(..20) == 0 { 300 + self.random.u64(..3_000) } else { self.random.u64(..20) };
         let until = begin + Duration::from_millis(length);
         let mut end = begin;
         while self.began.elapsed() < until {
@@ -218,10 +216,10 @@ impl Client {
     }
 }
 
-fn inject_fault(farm: &mut Farm, random: &mut Random) {
-    let node = random.below(3) as usize;
-    let pause = Duration::from_millis(100 + random.below(1_500));
-    if random.below(2) == 0 {
+fn inject_fault(farm: &mut Farm, random: &mut Rng) {
+    let node = random.u64(..3) as usize;
+    let pause = Duration::from_millis(100 + random.u64(..1_500));
+    if random.u64(..2) == 0 {
         farm.kill(node);
         std::thread::sleep(pause);
         farm.start(node);
@@ -232,7 +230,7 @@ fn inject_fault(farm: &mut Farm, random: &mut Random) {
         farm.thaw(node);
     }
     farm.wait_for_ring();
-    std::thread::sleep(Duration::from_millis(200 + random.below(800)));
+    std::thread::sleep(Duration::from_millis(200 + random.u64(..800)));
 }
 
 fn environment(name: &str) -> Option<u64> {
@@ -244,7 +242,7 @@ async fn byte_range_lock_stays_exclusive_under_node_failures() {
     let length = Duration::from_secs(environment("FOREBAY_HOLDERS_SECONDS").unwrap_or(20));
     let seed = environment("FOREBAY_HOLDERS_SEED").unwrap_or_else(|| u64::from(std::process::id()));
     println!("seed {seed}");
-    let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
+    let mut random = Rng::with_seed(seed);
     let mut farm = Farm::new(3);
     (0..3).for_each(|node| farm.start(node));
     farm.wait_for_ring();
@@ -259,7 +257,7 @@ async fn byte_range_lock_stays_exclusive_under_node_failures() {
             session: None,
             open: None,
             lock: None,
-            random: Random(random.below(u64::MAX) | 1),
+            random: random.fork(),
             began,
             record: record.clone(),
         };

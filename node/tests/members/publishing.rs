@@ -9,7 +9,7 @@ use forebay_proto::nfs4::{LockType, Op, OpReply, Stateid, Status};
 use crate::{
     common::{ops::*, run_retrying},
     farm::Farm,
-    growth::{forebay, restore},
+    members::growth::{forebay, restore},
 };
 
 /// One node or three. `/tree/sub` is also served as `/sub`.

@@ -27,7 +27,7 @@ use tokio::sync::mpsc;
 use crate::{
     common::{credential, ops, run_retrying},
     farm::Farm,
-    layouts::{address, servers},
+    members::layouts::{address, servers},
 };
 
 /// A node polls for a ring change four times a second, and then fetches the addresses of new nodes.

@@ -6,7 +6,10 @@ use forebay_node::client::{Session, SessionOptions};
 use forebay_proto::nfs4::Status;
 
 use crate::{
-    common::{authority::Authority, authority::pem, ops, run_retrying},
+    common::{
+        authority::{Authority, pem},
+        ops, run_retrying,
+    },
     farm::Farm,
 };
 

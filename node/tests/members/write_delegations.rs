@@ -15,8 +15,8 @@ use crate::{
         holder::{DIRTY_DATA, Holder, OnRecall},
         ops, run_retrying,
     },
-    delegations::{options, three_nodes},
     farm::Farm,
+    members::delegations::{options, three_nodes},
 };
 
 /// Enough files that each node is the file owner of some.

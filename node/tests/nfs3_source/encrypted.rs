@@ -8,7 +8,7 @@ use forebay_node::{
 
 use crate::{
     common::{Lab, authority::Authority, credential, nfs3_client::Client},
-    connect, user, wait_until_up,
+    nfs3_source::{connect, user, wait_until_up},
 };
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use forebay_node::source::{
 };
 use forebay_proto::nfs3::{Lookup, Procedure, Status};
 
-use crate::{Bench, pattern, tree::Behavior, user};
+use crate::nfs3_source::{Bench, pattern, tree::Behavior, user};
 
 const ENOENT: SourceError = SourceError::Errno(libc::ENOENT);
 const EEXIST: SourceError = SourceError::Errno(libc::EEXIST);
@@ -287,7 +287,7 @@ fn name_of(dir: ObjectId, text: &str) -> LookupTarget {
 }
 
 async fn reconnect(bench: &Bench) -> std::sync::Arc<forebay_node::source::nfs3::Nfs3Source> {
-    let source = crate::connect(bench.server.address.port(), |_| ());
-    crate::wait_until_up(&source).await;
+    let source = crate::nfs3_source::connect(bench.server.address.port(), |_| ());
+    crate::nfs3_source::wait_until_up(&source).await;
     source
 }

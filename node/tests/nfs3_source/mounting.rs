@@ -16,9 +16,11 @@ use forebay_proto::nfs3::{
 
 use crate::{
     common::eventually,
-    connect,
-    server::{Knobs, Server},
-    user,
+    nfs3_source::{
+        connect,
+        server::{Knobs, Server},
+        user,
+    },
 };
 
 async fn start(timeout_seconds: u64, configure: impl FnOnce(&mut Knobs)) -> (Server, Arc<Nfs3Source>) {

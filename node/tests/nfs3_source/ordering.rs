@@ -9,6 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use fastrand::Rng;
 use forebay_node::source::{
     SourceError,
     remote::{LookupOptions, LookupTarget, RemoteSource},
@@ -16,17 +17,7 @@ use forebay_node::source::{
 use forebay_proto::nfs3::{Lookup, Procedure, Read, ReadDirPlus};
 use parking_lot::Mutex;
 
-use crate::{Bench, pattern, user};
-
-/// A random number generator whose seed the test prints.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) % bound
-    }
-}
+use crate::nfs3_source::{Bench, pattern, user};
 
 /// The change attribute of each version of the file, keyed by its first byte.
 type Versions = Arc<Mutex<HashMap<u8, u64>>>;
@@ -49,16 +40,16 @@ async fn read_data_is_never_older_than_its_attributes() {
         .await;
         let id = bench.server.tree.lock().put("file", &[0; 2000]);
         let versions = Versions::default();
-        let change = move |tree: &crate::tree::Tree| {
+        let change = move |tree: &crate::nfs3_source::tree::Tree| {
             let changed = tree.fattr(id).unwrap().changed;
             u64::from(changed.seconds) * 1_000_000_000 + u64::from(changed.nanoseconds)
         };
         versions.lock().insert(0, change(&bench.server.tree.lock()));
-        let (history, mut version, mut random) = (versions.clone(), 0_u8, Random(seed));
+        let (history, mut version, mut random) = (versions.clone(), 0_u8, Rng::with_seed(seed));
         let writes = Arc::new(AtomicUsize::new(0));
         let wrote = writes.clone();
         bench.server.tree.lock().hook = Some(Box::new(move |tree, procedure| {
-            if procedure == Read::NUMBER && random.below(100) < percent && version < 250 {
+            if procedure == Read::NUMBER && random.u64(..100) < percent && version < 250 {
                 version += 1;
                 tree.overwrite(id, &[version; 2000]);
                 history.lock().insert(version, change(tree));

@@ -1,6 +1,5 @@
-//! Tests against a third-party server:
-//! `FOREBAY_TEST_NFS3=host:port:mountport:/path cargo test --test nfs3_source -- --ignored`. Ports that are left empty
-//! are discovered.
+//! Tests against a third-party server, which `FOREBAY_TEST_NFS3=host:port:mountport:/path` names. Ports that are left
+//! empty are discovered. `ganesha.sh` runs them.
 //!
 //! The path must be writable for root. Features that differ between servers are printed, not asserted.
 
@@ -14,7 +13,7 @@ use forebay_node::source::{
     remote::{LookupOptions, LookupTarget, RemoteSource},
 };
 
-use crate::{pattern, user, wait_until_up};
+use crate::nfs3_source::{pattern, user, wait_until_up};
 
 fn target() -> Option<Nfs3Options> {
     let text = std::env::var("FOREBAY_TEST_NFS3").ok()?;

@@ -12,7 +12,10 @@ use forebay_proto::nfs3::{
     Create, GetAttr, Link, Mkdir, Procedure, Read, Remove, Rename, Rmdir, SetAttr, Status, Symlink, Write,
 };
 
-use crate::{Bench, CALL_TIMEOUT, common::eventually, connect, server::Server, user, wait_until_up};
+use crate::{
+    common::eventually,
+    nfs3_source::{Bench, CALL_TIMEOUT, connect, server::Server, user, wait_until_up},
+};
 
 /// Each mutation is executed, then its reply is lost with all connections. It must succeed and take effect once,
 /// whether or not the server has a duplicate request cache.

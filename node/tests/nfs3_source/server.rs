@@ -15,7 +15,7 @@ use tokio::{
     sync::watch,
 };
 
-use crate::tree::Tree;
+use crate::nfs3_source::tree::Tree;
 
 /// A received call.
 #[derive(Clone, Debug)]

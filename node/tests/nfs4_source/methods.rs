@@ -10,9 +10,8 @@ use forebay_node::source::{
 };
 
 use crate::{
-    Bench,
     common::{Lab, eventually},
-    user,
+    nfs4_source::{Bench, user},
 };
 
 const ENOENT: SourceError = SourceError::Errno(libc::ENOENT);
@@ -23,9 +22,7 @@ fn name(dir: forebay_node::source::ObjectId, name: &str) -> LookupTarget {
 }
 
 /// Test data in which the bytes depend on their offset.
-pub fn pattern(length: usize) -> Vec<u8> {
-    (0..length as u32).flat_map(|number| number.wrapping_mul(2_654_435_761).to_be_bytes()).take(length).collect()
-}
+pub use forebay_fixtures::model::pattern;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lookup_returns_attributes_access_and_data_in_one_round_trip() {

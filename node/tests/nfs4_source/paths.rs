@@ -17,9 +17,8 @@ use forebay_node::source::{
 };
 
 use crate::{
-    Bench,
     common::{Lab, Running, no_squash},
-    user, wait_until_up,
+    nfs4_source::{Bench, user, wait_until_up},
 };
 
 /// Returns a function that makes a source for a path.

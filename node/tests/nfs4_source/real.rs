@@ -1,4 +1,4 @@
-//! Tests against a third-party server: `FOREBAY_TEST_NFS4=host:port:/path cargo test --test nfs4_source -- --ignored`.
+//! Tests against a third-party server, which `FOREBAY_TEST_NFS4=host:port:/path` names. `ganesha.sh` runs them.
 //!
 //! The path must be writable for root. Features that differ between servers are printed, not asserted.
 
@@ -15,7 +15,7 @@ use forebay_node::{
     },
 };
 
-use crate::{methods::pattern, user, wait_until_up};
+use crate::nfs4_source::{methods::pattern, user, wait_until_up};
 
 fn target() -> Option<(String, u16, String)> {
     let text = std::env::var("FOREBAY_TEST_NFS4").ok()?;

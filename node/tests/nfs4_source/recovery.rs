@@ -11,9 +11,8 @@ use forebay_node::source::{
 use forebay_proto::nfs4::{OpNumber, Status};
 
 use crate::{
-    Bench, CALL_TIMEOUT,
     common::{Lab, eventually, ops, run, status},
-    connect, user, wait_until_up,
+    nfs4_source::{Bench, CALL_TIMEOUT, connect, user, wait_until_up},
 };
 
 /// Each mutation loses its reply with the connection, and must succeed and take effect once.
@@ -147,7 +146,7 @@ async fn concurrent_reads_and_writes_survive_connection_cuts() {
 async fn source_down_at_startup_is_connected_later() {
     let lab = Lab::default();
     let running = lab.start().await;
-    let proxy = crate::proxy::Proxy::start(running.address).await;
+    let proxy = crate::nfs4_source::proxy::Proxy::start(running.address);
     proxy.refuse(true);
     let source = connect(&proxy, |_| ());
     assert_eq!(source.health(), Health::Down);
@@ -253,11 +252,11 @@ async fn conflicting_share_reservation_returns_ebusy_until_close() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_are_spread_over_throttled_connections() {
     let bench = Bench::new().await;
-    std::fs::write(bench.lab.path("file"), crate::methods::pattern(1 << 20)).unwrap();
+    std::fs::write(bench.lab.path("file"), crate::nfs4_source::methods::pattern(1 << 20)).unwrap();
     let (root, by) = (bench.root().await, user(0));
     let file = bench.find(&by, root, "file").await;
     bench.proxy.bandwidth(1 << 20);
-    let expected = crate::methods::pattern(1 << 20);
+    let expected = crate::nfs4_source::methods::pattern(1 << 20);
     let begun = Instant::now();
     let reads = (0..4).map(|_| bench.source.read(&by, &file, 0, 1 << 20));
     for read in futures_util::future::join_all(reads).await {
@@ -293,9 +292,8 @@ async fn mutations_wait_out_source_outage() {
     assert!(begun.elapsed() < CALL_TIMEOUT, "{:?}", begun.elapsed());
     assert!(creates.iter().all(|task| !task.is_finished()));
     let running = bench.lab.start().await;
-    bench.proxy.retarget(running.address);
+    bench.proxy.set_target(running.address);
     bench.running = Some(running);
-    bench.proxy.refuse(false);
     for task in creates {
         assert!(task.await.unwrap().unwrap().created);
     }
@@ -374,11 +372,11 @@ async fn connections_that_reach_another_server_are_harmless() {
     std::fs::write(lab.path("file"), b"right").unwrap();
     std::fs::write(other_lab.path("file"), b"wrong").unwrap();
     let (running, other) = (lab.start().await, other_lab.start().await);
-    let proxy = crate::Proxy::start(running.address).await;
+    let proxy = crate::nfs4_source::Proxy::start(running.address);
     // The first connection reaches one server, and all later ones reach the other.
     let source = connect(&proxy, |options| options.connections = 4);
     eventually("the first connection", || proxy.accepted() >= 1).await;
-    proxy.retarget(other.address);
+    proxy.set_target(other.address);
     wait_until_up(&source).await;
     let (by, want) = (user(0), LookupOptions { access: true, read: 100, open: false });
     let root = source.root(&by).await.unwrap().id;

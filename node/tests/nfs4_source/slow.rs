@@ -10,9 +10,8 @@ use forebay_node::source::{
 };
 
 use crate::{
-    Bench,
     common::{Lab, ram_cache},
-    user,
+    nfs4_source::{Bench, user},
 };
 
 const MIB: usize = 1 << 20;

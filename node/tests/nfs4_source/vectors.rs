@@ -12,7 +12,7 @@ use forebay_node::{
     },
 };
 
-use crate::{Bench, methods::pattern, user};
+use crate::nfs4_source::{Bench, methods::pattern, user};
 
 const ENOENT: SourceError = SourceError::Errno(libc::ENOENT);
 
@@ -109,8 +109,8 @@ async fn batched_lookups_fail_independently_and_preserve_order() {
             (8, 8192, 4, Duration::from_secs(20));
         options.owner = "another".into();
     };
-    let other = crate::connect(&bench.proxy, small);
-    crate::wait_until_up(&other).await;
+    let other = crate::nfs4_source::connect(&bench.proxy, small);
+    crate::nfs4_source::wait_until_up(&other).await;
     for source in [&bench.source, &other] {
         let before = source.counters().snapshot().round_trips;
         let result = source

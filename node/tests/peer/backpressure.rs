@@ -2,15 +2,13 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
+use forebay_fixtures::eventually;
 use forebay_node::peer::{Fetched, PeerServerOptions, Provided};
 use forebay_proto::cluster::frame::{Fetch, IN_FLIGHT_MAX, PeerOp, Priority, ReplyBody, Request, frame};
 use tokio::sync::{Notify, Semaphore};
 
-use crate::{
-    common::{
-        CLIENT, EPOCH, Node, Provider, Raw, SERVER, TIMEOUT, connect, content, data, fetch, one_connection, open, whole,
-    },
-    polling::eventually,
+use crate::common::{
+    CLIENT, EPOCH, Node, Provider, Raw, SERVER, TIMEOUT, connect, content, data, fetch, one_connection, open, whole,
 };
 
 const MIB: f64 = (1 << 20) as f64;

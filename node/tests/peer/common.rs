@@ -10,6 +10,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use forebay_fixtures::eventually;
 use forebay_node::peer::{
     Caller, ChunkProvider, ClusterAuthority, NodeKey, Peer, PeerIdentity, PeerMetrics, PeerOptions, PeerServerOptions,
     Provided, server,
@@ -32,8 +33,6 @@ use tokio::{
     task::JoinHandle,
 };
 use tokio_util::sync::CancellationToken;
-
-use crate::polling::eventually;
 
 pub const CLUSTER: ClusterId = ClusterId([0xfb; 16]);
 pub const SERVER: NodeId = NodeId(1);

@@ -2,17 +2,15 @@
 
 use std::time::{Duration, Instant};
 
+use forebay_fixtures::eventually;
 use forebay_node::peer::{Fetched, PeerError, PeerOptions, PeerServerOptions, Provided};
 use forebay_proto::cluster::frame::{Data, PayloadLength, PeerOp, ReplyBody, Request, frame};
 use futures_util::future::join_all;
 use tokio::net::TcpListener;
 
-use crate::{
-    common::{
-        CLIENT, Cluster, EPOCH, Node, Provider, Raw, SERVER, TIMEOUT, connect, content, fetch, one_connection, open,
-        pair, whole,
-    },
-    polling::eventually,
+use crate::common::{
+    CLIENT, Cluster, EPOCH, Node, Provider, Raw, SERVER, TIMEOUT, connect, content, fetch, one_connection, open, pair,
+    whole,
 };
 
 /// The bound for events that must be detected immediately, with a margin for a busy machine.

@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
+use forebay_fixtures::eventually;
 use forebay_node::peer::{Fetched, PeerError, PeerServerOptions};
 use parking_lot::Mutex;
 use tokio::{
@@ -9,10 +10,7 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-use crate::{
-    common::{CLIENT, Cluster, EPOCH, Node, Provider, Raw, SERVER, TIMEOUT, connect, fetch, one_connection},
-    polling::eventually,
-};
+use crate::common::{CLIENT, Cluster, EPOCH, Node, Provider, Raw, SERVER, TIMEOUT, connect, fetch, one_connection};
 
 /// Modifies bytes on their way to the node.
 type Tamper = Arc<Mutex<dyn FnMut(&mut Vec<u8>) + Send>>;

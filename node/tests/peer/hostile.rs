@@ -1,11 +1,8 @@
 //! Peers that violate the protocol are disconnected and counted. They pin no memory and do not affect other peers.
 
-use std::{
-    panic,
-    sync::atomic::{AtomicUsize, Ordering},
-    time::Duration,
-};
+use std::time::Duration;
 
+use forebay_fixtures::eventually;
 use forebay_node::peer::{Fetched, PeerError, PeerServerOptions, Provided};
 use forebay_proto::{
     cluster::frame::{
@@ -18,27 +15,10 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-use crate::{
-    common::{
-        CLIENT, Cluster, EPOCH, Node, Provider, Raw, SERVER, TIMEOUT, connect, content, fetch, hello, one_connection,
-        open, whole,
-    },
-    polling::eventually,
+use crate::common::{
+    CLIENT, Cluster, EPOCH, Node, Provider, Raw, SERVER, TIMEOUT, connect, content, fetch, hello, one_connection, open,
+    whole,
 };
-
-static PANICS: AtomicUsize = AtomicUsize::new(0);
-
-/// From here on panics of any task are counted, not only those of a test's own thread.
-fn count_panics() {
-    let before = panic::take_hook();
-    panic::set_hook(Box::new(move |info| {
-        // A panic in test code comes from another failing test, not from the product.
-        if info.location().is_none_or(|at| !at.file().contains("tests/")) {
-            PANICS.fetch_add(1, Ordering::SeqCst);
-        }
-        before(info);
-    }));
-}
 
 fn request(id: u64, op: PeerOp) -> Vec<u8> {
     frame(&Request { id, epoch: EPOCH, op }).to_vec()
@@ -129,7 +109,7 @@ async fn unsolicited_or_invalid_reply_closes_connection() {
 async fn garbage_instead_of_tls_is_refused() {
     let cluster = Cluster::new();
     let node = Node::start(cluster.node(SERVER), Provider::full(), PeerServerOptions::default()).await;
-    let mut random = Random(7);
+    let mut random = Random(fastrand::Rng::with_seed(7));
     for round in 1..=50_u32 {
         let mut stream = TcpStream::connect(node.address).await.unwrap();
         let bytes: Vec<u8> = (0..2_000).map(|_| random.below(256) as u8).collect();
@@ -145,14 +125,11 @@ async fn garbage_instead_of_tls_is_refused() {
     node.stop().await;
 }
 
-struct Random(u64);
+struct Random(fastrand::Rng);
 
 impl Random {
     fn below(&mut self, bound: usize) -> usize {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 % bound.max(1) as u64) as usize
+        self.0.usize(..bound.max(1))
     }
 
     /// Applies a few mutations of the kind that break decoders.
@@ -183,12 +160,11 @@ fn rounds() -> (Random, u64) {
     let setting = |name: &str, default| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));
     let (seed, rounds) = (setting("FOREBAY_FUZZ_SEED", 1_u64), setting("FOREBAY_FUZZ_ROUNDS", 300));
     println!("FOREBAY_FUZZ_SEED={seed} FOREBAY_FUZZ_ROUNDS={rounds}");
-    (Random(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1), rounds)
+    (Random(fastrand::Rng::with_seed(seed)), rounds)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_stream_of_requests_breaks_a_node() {
-    count_panics();
     let options = PeerServerOptions { stall: Duration::from_millis(500), ..PeerServerOptions::default() };
     let node = Node::start(open(SERVER), Provider::full(), options).await;
     let good = connect(open(CLIENT), node.address, one_connection());
@@ -214,12 +190,10 @@ async fn no_stream_of_requests_breaks_a_node() {
     assert!(node.metrics.refused("protocol") > 0.0);
     good.peer.close().await;
     node.stop().await;
-    assert_eq!(PANICS.load(Ordering::SeqCst), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_stream_of_replies_breaks_a_peer() {
-    count_panics();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let pauses = (Duration::from_millis(1), Duration::from_millis(1));
     let client = connect(open(CLIENT), listener.local_addr().unwrap(), crate::common::with_pauses(pauses));
@@ -262,5 +236,4 @@ async fn no_stream_of_replies_breaks_a_peer() {
     println!("{right} requests were answered, {lost} lost");
     assert!(right > 0 && lost > 0);
     client.peer.close().await;
-    assert_eq!(PANICS.load(Ordering::SeqCst), 0);
 }

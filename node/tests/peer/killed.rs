@@ -8,15 +8,13 @@ use std::{
     time::{Duration, Instant},
 };
 
+use forebay_fixtures::eventually;
 use forebay_node::peer::{Fetched, NodeKey, PeerError, PeerIdentity, PeerOptions, PeerServerOptions};
 use forebay_proto::cluster::NodeId;
 use futures_util::future::join_all;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::{
-    common::{CLIENT, CLUSTER, Cluster, EPOCH, Node, Provider, SERVER, TIMEOUT, connect, content, data, whole},
-    polling::eventually,
-};
+use crate::common::{CLIENT, CLUSTER, Cluster, EPOCH, Node, Provider, SERVER, TIMEOUT, connect, content, data, whole};
 
 /// A chunk that the child never delivers, so that a request is always in flight when it is killed.
 const STALLED_CHUNK: u32 = 99;
@@ -65,7 +63,6 @@ fn start(directory: &Path) -> (Process, SocketAddr) {
         .args(["--exact", "killed::child_that_serves_until_it_is_killed", "--nocapture"])
         .env(DIRECTORY, directory)
         .stdout(Stdio::piped())
-        .stderr(Stdio::null())
         .spawn()
         .unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);

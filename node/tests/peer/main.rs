@@ -10,6 +10,4 @@ mod handshake;
 mod hostile;
 mod kernel_tls;
 mod killed;
-#[path = "../common/polling.rs"]
-mod polling;
 mod requests;

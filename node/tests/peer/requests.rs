@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use forebay_fixtures::eventually;
 use forebay_node::peer::{Fetched, PeerError, PeerServerOptions, Provided};
 use forebay_proto::cluster::{
     RingEpoch,
@@ -16,12 +17,8 @@ use forebay_proto::cluster::{
 use futures_util::future::join_all;
 use tokio::sync::{Barrier, Notify};
 
-use crate::{
-    common::{
-        CLIENT, EPOCH, Node, Provider, SERVER, TIMEOUT, connect, content, data, fetch, one_connection, open, pair,
-        whole,
-    },
-    polling::eventually,
+use crate::common::{
+    CLIENT, EPOCH, Node, Provider, SERVER, TIMEOUT, connect, content, data, fetch, one_connection, open, pair, whole,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -4,11 +4,11 @@ use std::{
     fs,
     net::{Ipv4Addr, SocketAddr},
     path::Path,
-    process::Child,
     time::Instant,
 };
 
 use anyhow::{Result, bail};
+use forebay_fixtures::process::Process;
 use forebay_node::admin::{Status, cluster::Members};
 
 use super::{ADMIN_PORT, Cluster, POLL_INTERVAL, START_TIMEOUT};
@@ -18,7 +18,7 @@ impl Cluster<'_> {
     pub fn reap_exited(&mut self) -> Vec<String> {
         let mut exits = Vec::new();
         for node in 0..self.nodes.len() {
-            let exit = self.nodes[node].child.as_mut().and_then(|child| child.try_wait().ok().flatten());
+            let exit = self.nodes[node].child.as_mut().and_then(Process::exit_status);
             if let Some(status) = exit {
                 self.nodes[node].child = None;
                 let log = self.log(node);
@@ -122,7 +122,7 @@ impl Cluster<'_> {
 
     /// The process ID of a running node.
     pub fn pid(&self, node: usize) -> Option<u32> {
-        self.nodes[node].child.as_ref().map(Child::id)
+        self.nodes[node].child.as_ref().map(Process::id)
     }
 }
 

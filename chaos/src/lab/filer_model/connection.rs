@@ -1,30 +1,18 @@
-//! Forwards one connection to the real server, record by record, through a model.
+//! Passes one connection to the real server through a model, record by record.
 
-use std::{collections::HashMap, net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::HashMap, sync::Arc};
 
 use anyhow::{Result, ensure};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
+use forebay_fixtures::link::{Control, Tap, by_record};
 use forebay_proto::{
-    limits::RECORD_MAX,
     nfs3 as v3, nfs4 as v4,
-    rpc::{AcceptStatus, Call, RecordReader, Reply, ReplyHeader, marker},
+    rpc::{AcceptStatus, Call, Reply, ReplyHeader},
     xdr::{Reader, Writer, Xdr},
 };
 use parking_lot::Mutex;
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::{
-        TcpStream,
-        tcp::{OwnedReadHalf, OwnedWriteHalf},
-    },
-    sync::mpsc,
-    time::{Instant, sleep_until},
-};
 
 use super::{Model, nfs3, nfs4};
-
-/// Added in each direction.
-const DELAY: Duration = Duration::from_millis(5);
 
 enum Pending {
     Nfs3(Box<v3::Call>),
@@ -39,44 +27,14 @@ struct Connection {
     pending: Mutex<HashMap<u32, Pending>>,
 }
 
-/// Returns when either side closes the connection, or the head fails.
-pub(super) async fn forward(node: TcpStream, real: SocketAddr, model: Arc<Mutex<Model>>, head: u8) -> Result<()> {
-    let server = TcpStream::connect(real).await?;
-    node.set_nodelay(true)?;
-    server.set_nodelay(true)?;
-    let ((from_node, to_node), (from_server, to_server)) = (node.into_split(), server.into_split());
-    let connection = Connection { model, head, identity: Arc::new(()), pending: Mutex::default() };
-    tokio::select! {
-        ended = pump(from_node, to_server, |record| connection.edit_call(record)) => ended,
-        ended = pump(from_server, to_node, |record| connection.edit_reply(record)) => ended,
+/// The taps of one connection. They close it when the head has failed.
+pub(super) fn taps(link: &Control, model: Arc<Mutex<Model>>, head: u8) -> [Tap; 2] {
+    if model.lock().heads.failed == Some(head) {
+        link.stop_listening();
     }
-}
-
-async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, edit: impl Fn(Bytes) -> Result<Bytes>) -> Result<()> {
-    let (sender, mut queue) = mpsc::unbounded_channel();
-    let receive = async {
-        let (mut records, mut input) = (RecordReader::new(RECORD_MAX), BytesMut::new());
-        loop {
-            while let Some(record) = records.next_record(&mut input)? {
-                sender.send((Instant::now() + DELAY, edit(record)?))?;
-            }
-            input.reserve(256 << 10);
-            if from.read_buf(&mut input).await? == 0 {
-                return Ok(());
-            }
-        }
-    };
-    let deliver = async {
-        while let Some((due, record)) = queue.recv().await {
-            sleep_until(due).await;
-            to.write_all(&[&marker(record.len())[..], &record].concat()).await?;
-        }
-        Ok(())
-    };
-    tokio::select! {
-        ended = receive => ended,
-        ended = deliver => ended,
-    }
+    let calls = Arc::new(Connection { model, head, identity: Arc::new(()), pending: Mutex::default() });
+    let replies = calls.clone();
+    [by_record(move |record| calls.edit_call(record).ok()), by_record(move |record| replies.edit_reply(record).ok())]
 }
 
 impl Connection {

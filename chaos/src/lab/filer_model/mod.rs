@@ -12,21 +12,23 @@ use std::{
     collections::BTreeSet,
     net::{Ipv4Addr, SocketAddr},
     sync::Arc,
+    time::Duration,
 };
 
 use anyhow::{Result, ensure};
+use forebay_fixtures::link::Link;
 use parking_lot::Mutex;
-use tokio::{
-    net::{TcpListener, UdpSocket},
-    runtime::Runtime,
-};
+use tokio::{net::UdpSocket, runtime::Runtime};
+
+use super::{namespace, net::Net};
 
 pub use self::profile::Profile;
-use super::{namespace, net::Net};
 
 /// A port of the models, and the port of the real server to which it leads.
 const NFS_PORTS: (u16, u16) = (12049, 2049);
 const MOUNT_PORTS: (u16, u16) = (12048, 20048);
+/// Added in each direction.
+const DELAY: Duration = Duration::from_millis(5);
 
 /// The state of one model.
 #[derive(Debug)]
@@ -80,6 +82,7 @@ impl Profile {
 #[derive(Debug)]
 pub struct FilerModels {
     models: Vec<Arc<Mutex<Model>>>,
+    _links: Vec<Link>,
     _resolver: name_server::ResolverFile,
     _runtime: Runtime,
 }
@@ -101,8 +104,8 @@ impl FilerModels {
             Arc::new(Mutex::new(Model { profile, subnet, last_head: 0, heads, nfs4, refused_writes: 0, violations }))
         };
         let models: Vec<_> = (1..).zip(Profile::ALL).map(model).collect();
-        runtime.block_on(runtime.spawn(listen(models.clone(), real_server)))??;
-        Ok(Self { models, _resolver: name_server::ResolverFile::create(net.name())?, _runtime: runtime })
+        let _links = runtime.block_on(runtime.spawn(listen(models.clone(), real_server)))??;
+        Ok(Self { models, _links, _resolver: name_server::ResolverFile::create(net.name())?, _runtime: runtime })
     }
 
     /// Checks the models after a workload that has closed all its files.
@@ -122,27 +125,22 @@ impl FilerModels {
     }
 }
 
-async fn listen(models: Vec<Arc<Mutex<Model>>>, real_server: Ipv4Addr) -> Result<()> {
+async fn listen(models: Vec<Arc<Mutex<Model>>>, real_server: Ipv4Addr) -> Result<Vec<Link>> {
+    let mut links = Vec::new();
     for model in &models {
         let heads = model.lock().profile.heads;
         for (head, (port, real_port)) in (0..heads).flat_map(|head| [(head, NFS_PORTS), (head, MOUNT_PORTS)]) {
             let address = model.lock().address(head);
-            let listener = TcpListener::bind((address, port)).await?;
-            tokio::spawn(accept(listener, SocketAddr::from((real_server, real_port)), model.clone(), head));
+            let (model, real) = (model.clone(), [SocketAddr::from((real_server, real_port))]);
+            let link =
+                Link::start((address, port).into(), &real, move |link, _| connection::taps(link, model.clone(), head))?;
+            link.shape(|calls, replies| (calls.delay, replies.delay) = (DELAY, DELAY));
+            links.push(link);
         }
     }
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, name_server::PORT)).await?;
     let resolve =
         move |host: &str| Some(models.iter().find(|model| model.lock().profile.host == host)?.lock().next_address());
     tokio::spawn(name_server::serve(socket, resolve));
-    Ok(())
-}
-
-/// Stops listening at the first connection after the head has failed.
-async fn accept(listener: TcpListener, real: SocketAddr, model: Arc<Mutex<Model>>, head: u8) {
-    while let Ok((node, _)) = listener.accept().await
-        && model.lock().heads.failed != Some(head)
-    {
-        tokio::spawn(connection::forward(node, real, model.clone(), head));
-    }
+    Ok(links)
 }

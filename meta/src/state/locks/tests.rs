@@ -47,13 +47,8 @@ impl Model {
 #[test]
 fn ranges_agree_with_a_byte_by_byte_model() {
     for seed in 0..200_u64 {
-        let mut random = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
-        let mut next = |below: u64| {
-            random ^= random << 13;
-            random ^= random >> 7;
-            random ^= random << 17;
-            random % below
-        };
+        let mut random = fastrand::Rng::with_seed(seed);
+        let mut next = |below: u64| random.u64(..below);
         let (mut locks, mut model) = (Locks::default(), Model { write: [None; 64], read: [0; 64] });
         let mut changes = Changes::default();
         for step in 0..200 {

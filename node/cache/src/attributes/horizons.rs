@@ -17,14 +17,18 @@ use forebay_vfs::{FileAttributes, FileKind};
 /// File IDs share this many horizons. A collision costs a revalidation.
 const FILE_SLOTS: usize = 64 << 10;
 
-/// Nanoseconds since `ORIGIN` plus one, or 0 if nothing has expired.
+/// A time as [`nanos`] gives it, or 0 if nothing has expired.
 #[derive(Debug, Default)]
 pub(super) struct Horizon(AtomicU64);
 
 static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
 
+/// Nanoseconds since 146 years before `ORIGIN`, so that times before `ORIGIN` keep their order too.
 fn nanos(time: Instant) -> u64 {
-    u64::try_from(time.saturating_duration_since(*ORIGIN).as_nanos()).unwrap_or(u64::MAX).saturating_add(1)
+    match time.checked_duration_since(*ORIGIN) {
+        Some(after) => (1 << 62) + after.as_nanos() as u64,
+        None => (1 << 62) - ORIGIN.duration_since(time).as_nanos() as u64,
+    }
 }
 
 impl Horizon {

@@ -10,7 +10,6 @@ use bytes::Bytes;
 use forebay_cluster::{
     control::{Handler, Topic},
     membership::Cluster,
-    peers::Peers,
     rpc::{self, Empty, Postcard, Rpc, Service},
 };
 use forebay_coherence::coherence::{Coherence, Route};
@@ -63,14 +62,19 @@ impl Rpc for Offer {
 /// Fetches the chunks that draining nodes offer.
 pub struct HandoffReceiver {
     cache: Arc<Cache>,
-    peers: Arc<Peers>,
+    peers: Arc<dyn ChunkPeers>,
     coherence: Arc<Coherence>,
 }
 
 impl HandoffReceiver {
     /// Registers a receiver on this node.
     pub fn begin(cluster: &Cluster, coherence: Arc<Coherence>, cache: Arc<Cache>) {
-        let peers = cluster.peers.clone();
+        Self::begin_with(cluster, cluster.peers.clone(), coherence, cache);
+    }
+
+    /// As [`HandoffReceiver::begin`], with another transport for chunks. Not part of the stable interface.
+    #[doc(hidden)]
+    pub fn begin_with(cluster: &Cluster, peers: Arc<dyn ChunkPeers>, coherence: Arc<Coherence>, cache: Arc<Cache>) {
         cluster.register_service(Arc::new(Self { cache, peers, coherence }));
     }
 

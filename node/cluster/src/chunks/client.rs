@@ -23,6 +23,7 @@ use forebay_proto::{
     },
     xdr::Opaque,
 };
+use forebay_telemetry::panics::permanent;
 use forebay_telemetry::trace::Call;
 use futures_util::future::{Either, select};
 use parking_lot::Mutex;
@@ -78,7 +79,12 @@ impl Peer {
         });
         let count = options.connections.clamp(1, CONNECTIONS_MAX);
         let links: Vec<_> = (0..count).map(|_| Arc::new(Link::new(IN_FLIGHT_MAX))).collect();
-        let spawn = |link: &Arc<Link>| tokio::spawn(reconnect::maintain(shared.clone(), link.clone(), links.clone()));
+        let spawn = |link: &Arc<Link>| {
+            tokio::spawn(permanent(
+                "a connection to a peer",
+                reconnect::maintain(shared.clone(), link.clone(), links.clone()),
+            ))
+        };
         let tasks = links.iter().map(spawn).collect();
         Self { shared, links, tasks: Mutex::new(tasks) }
     }

@@ -28,8 +28,8 @@ use super::{
 };
 use crate::{
     codec::{decode, encode},
+    host::{Binding, JoinTransport, TlsJoin},
     identity::{ClusterAuthority, NodeKey},
-    transport::JoinConnection,
 };
 
 /// Timeout of a discovery or bootstrap request.
@@ -67,23 +67,6 @@ enum RoundOutcome {
     Waiting(String),
 }
 
-async fn call(
-    token: &TokenKey,
-    address: SocketAddr,
-    request: JoinRequest,
-    timeout: Duration,
-) -> Result<JoinReply, String> {
-    let mut connection =
-        tokio::time::timeout(timeout, JoinConnection::connect(address)).await.map_err(|_| "timed out")??;
-    let envelope = JoinEnvelope { mac: token.mac("stranger", &connection.binding), request };
-    let bytes = connection.call(encode(&envelope), timeout).await?;
-    let response: ReplyEnvelope = decode(&bytes, MESSAGE_MAX).ok_or("cannot decode the response")?;
-    if !token.verify("door", &connection.binding, &response.mac) {
-        return Err("the seed has a different join token or cluster name".into());
-    }
-    Ok(response.reply)
-}
-
 /// A bootstrap round number. It increases across restarts too, unless the wall clock steps back.
 fn next_round() -> u64 {
     let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -110,6 +93,42 @@ impl Joiner<'_> {
     /// # Errors
     /// The membership cannot be written, or a key or certificate is invalid or cannot be created.
     pub async fn run(&self) -> Result<Membership, JoinError> {
+        self.run_over(&TlsJoin).await
+    }
+
+    pub(crate) async fn run_over(&self, transport: &dyn JoinTransport) -> Result<Membership, JoinError> {
+        Attempt { joiner: self, transport }.run().await
+    }
+}
+
+/// A joiner with its transport.
+struct Attempt<'a> {
+    joiner: &'a Joiner<'a>,
+    transport: &'a dyn JoinTransport,
+}
+
+impl<'a> std::ops::Deref for Attempt<'a> {
+    type Target = Joiner<'a>;
+
+    fn deref(&self) -> &Joiner<'a> {
+        self.joiner
+    }
+}
+
+impl Attempt<'_> {
+    async fn call(&self, address: SocketAddr, request: JoinRequest, timeout: Duration) -> Result<JoinReply, String> {
+        let sign = |binding: &Binding| {
+            encode(&JoinEnvelope { mac: self.token.mac("stranger", binding), request: request.clone() })
+        };
+        let (binding, bytes) = self.transport.call_join(address, &sign, timeout).await?;
+        let response: ReplyEnvelope = decode(&bytes, MESSAGE_MAX).ok_or("cannot decode the response")?;
+        if !self.token.verify("door", &binding, &response.mac) {
+            return Err("the seed has a different join token or cluster name".into());
+        }
+        Ok(response.reply)
+    }
+
+    async fn run(&self) -> Result<Membership, JoinError> {
         let (mut logged, mut unresolved) = (String::new(), BTreeSet::new());
         loop {
             let status = match self.seeds.names().await {
@@ -117,7 +136,7 @@ impl Joiner<'_> {
                     let seeds = self.resolve(&names, &mut unresolved).await;
                     let requests = seeds
                         .iter()
-                        .map(|seed| async { (*seed, call(&self.token, *seed, JoinRequest::Hello, RPC_TIMEOUT).await) });
+                        .map(|seed| async { (*seed, self.call(*seed, JoinRequest::Hello, RPC_TIMEOUT).await) });
                     let replies = futures_util::future::join_all(requests).await;
                     // A seed that does not resolve yet still counts when the majority is computed.
                     match self.step(names.len().max(seeds.len()), &replies).await? {
@@ -208,15 +227,11 @@ impl Joiner<'_> {
     async fn join(&self, address: SocketAddr) -> Result<RoundOutcome, JoinError> {
         let (key, description) = (self.key.public_key().to_vec(), self.description.clone());
         let request = JoinRequest::Join { key: key.clone(), description: description.clone() };
-        let mut reply = call(&self.token, address, request, JOIN_TIMEOUT).await;
+        let mut reply = self.call(address, request, JOIN_TIMEOUT).await;
         if matches!(&reply, Ok(JoinReply::Deferred(reason)) if reason.starts_with(FINALISED)) {
-            reply = call(
-                &self.token,
-                address,
-                JoinRequest::JoinAs { key, description, version: LATEST_VERSION },
-                JOIN_TIMEOUT,
-            )
-            .await;
+            reply = self
+                .call(address, JoinRequest::JoinAs { key, description, version: LATEST_VERSION }, JOIN_TIMEOUT)
+                .await;
         }
         match reply {
             Ok(JoinReply::Admitted { cluster, node, authority, certificate, addresses }) => {
@@ -247,7 +262,7 @@ impl Joiner<'_> {
     async fn release_votes(&self, others: &BTreeMap<InstanceId, BootstrapCandidate>, round: u64) {
         let founder = self.gate.instance;
         let request = || JoinRequest::Release { founder, round };
-        let requests = others.values().map(|other| call(&self.token, other.address, request(), RPC_TIMEOUT));
+        let requests = others.values().map(|other| self.call(other.address, request(), RPC_TIMEOUT));
         futures_util::future::join_all(requests).await;
         self.gate.release_vote(founder, round);
     }
@@ -263,9 +278,8 @@ impl Joiner<'_> {
                 "already voted for another node to bootstrap the cluster; waiting for it".into(),
             ));
         }
-        let requests = others
-            .values()
-            .map(|other| call(&self.token, other.address, JoinRequest::Vote { founder, round }, RPC_TIMEOUT));
+        let requests =
+            others.values().map(|other| self.call(other.address, JoinRequest::Vote { founder, round }, RPC_TIMEOUT));
         let replies = futures_util::future::join_all(requests).await;
         let votes = 1 + replies.iter().filter(|reply| **reply == Ok(JoinReply::Voted(true))).count();
         if votes < needed {

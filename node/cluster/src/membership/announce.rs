@@ -11,7 +11,7 @@ use forebay_meta::{
 use tokio::sync::watch;
 
 use super::messages::{MembershipRequest, MembershipResponse};
-use crate::{NodeLease, join::Membership, rpc, transport::ControlChannels};
+use crate::{NodeLease, control::Control, join::Membership, rpc};
 
 /// A node that has had no lease renewal for this long checks whether it was removed from the cluster.
 const REMOVAL_CHECK_AFTER: Duration = Duration::from_secs(10);
@@ -22,7 +22,7 @@ const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 /// the old address, so the node cannot update its record itself. Returns only if the node was removed from the cluster.
 pub(super) async fn announce_address(
     metadata: &MetadataStore,
-    control: &ControlChannels,
+    control: &dyn Control,
     membership: &Membership,
     description: &NodeDescription,
 ) {
@@ -47,7 +47,7 @@ pub(super) async fn announce_address(
 /// [`REMOVAL_CHECK_AFTER`], as they do in a partition.
 pub(super) async fn wait_for_removal(
     metadata: &MetadataStore,
-    control: &ControlChannels,
+    control: &dyn Control,
     membership: &Membership,
     description: &NodeDescription,
     mut lease: watch::Receiver<Option<NodeLease>>,

@@ -17,8 +17,8 @@ mod voters;
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use forebay_meta::{Command, state::NodeState};
-use parking_lot::Mutex;
-use tokio::{net::TcpListener, sync::watch};
+use forebay_telemetry::panics::permanent;
+use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::voters::transfer_leadership;
@@ -26,11 +26,11 @@ use crate::{
     NodeLease, View,
     chunks::{ChunkProvider, PeerMetrics, PeerServerOptions, server},
     control::ThisNode,
+    host::Host,
     identity::PeerIdentity,
     join::{JoinError, Seeds},
     options::ClusterConfig,
     peers::Peers,
-    transport::ControlListener,
 };
 
 /// How often a node asks the leader to renew its lease.
@@ -62,8 +62,7 @@ pub struct Cluster {
     pub lease: watch::Receiver<Option<NodeLease>>,
     identity: PeerIdentity,
     metrics: Arc<PeerMetrics>,
-    listener: Arc<ControlListener>,
-    chunks: Mutex<Option<TcpListener>>,
+    host: Arc<dyn Host>,
     serving_tx: watch::Sender<bool>,
     removed: CancellationToken,
     stop: CancellationToken,
@@ -109,12 +108,12 @@ pub struct NodeOptions {
 }
 
 impl Cluster {
-    /// Spawns a task that is dropped when the membership is closed.
+    /// Spawns a permanent task, which is dropped when the membership is closed.
     pub fn run(&self, task: impl Future<Output = ()> + Send + 'static) {
         let stop = self.stop.clone();
         self.tasks.spawn(async move {
             tokio::select! {
-                () = task => {}
+                () = permanent("a task of the cluster", task) => {}
                 () = stop.cancelled() => {}
             }
         });
@@ -122,9 +121,10 @@ impl Cluster {
 
     /// Starts the chunk server. Later calls do nothing.
     pub fn serve_chunks(&self, provider: Arc<dyn ChunkProvider>) {
-        let Some(listener) = self.chunks.lock().take() else { return };
+        let Some(listener) = self.host.take_chunk_listener() else { return };
         let (identity, metrics, stop) = (self.identity.clone(), self.metrics.clone(), self.stop.clone());
-        self.tasks.spawn(server::serve(identity, provider, metrics, PeerServerOptions::default(), listener, stop));
+        let serving = server::serve(identity, provider, metrics, PeerServerOptions::default(), listener, stop);
+        self.tasks.spawn(permanent("the chunk server", serving));
     }
 
     /// Lets this node enter the ring and own files.
@@ -173,6 +173,6 @@ impl Cluster {
         self.tasks.close();
         self.tasks.wait().await;
         self.peers.close().await;
-        self.listener.close().await;
+        self.host.close().await;
     }
 }

@@ -12,14 +12,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::Context as _;
 use forebay_meta::{
     Command, MetadataStore, Reply,
-    raft::{Peer, transport::Grpc},
     state::{Bytes as Stored, Identity, LATEST_VERSION, NodeDescription, NodeId},
 };
 use forebay_proto::cluster::Weight;
-use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -31,17 +28,16 @@ use super::{
     node::Node,
 };
 use crate::{
-    DRIFT_MS, PEER_LEASE_MS, address,
+    DRIFT_MS, PEER_LEASE_MS,
     chunks::PeerMetrics,
-    control::ThisNode,
+    control::{Control, Handlers, ThisNode},
+    host::{Host, Machine},
     identity::PeerIdentity,
     join::{
         AUTHORITY_CERTIFICATE, AUTHORITY_KEY, JoinError, JoinService, Joiner, Membership, MembershipFiles, TokenKey,
     },
-    listen,
     peers::Peers,
     renewal::Renewal,
-    transport::{ControlChannels, ControlListener},
 };
 
 /// The cache size that corresponds to the standard ring weight. It sets the scale of all weights and must never change.
@@ -60,12 +56,28 @@ impl Cluster {
         options: NodeOptions,
         new_identity: impl FnOnce(uuid::Uuid) -> Identity,
     ) -> anyhow::Result<Arc<Self>> {
+        let metrics = Arc::new(PeerMetrics::default());
+        let host = Machine::bind(&options.cluster, options.data_dir.clone(), options.nfs, metrics.clone())?;
+        Self::start_with(Arc::new(host), metrics, options, new_identity).await
+    }
+
+    /// As [`Cluster::start`], on any host. Not part of the stable interface.
+    #[doc(hidden)]
+    pub async fn start_on(
+        host: Arc<dyn Host>,
+        options: NodeOptions,
+        new_identity: impl FnOnce(uuid::Uuid) -> Identity,
+    ) -> anyhow::Result<Arc<Self>> {
+        Self::start_with(host, Arc::default(), options, new_identity).await
+    }
+
+    async fn start_with(
+        host: Arc<dyn Host>,
+        metrics: Arc<PeerMetrics>,
+        options: NodeOptions,
+        new_identity: impl FnOnce(uuid::Uuid) -> Identity,
+    ) -> anyhow::Result<Arc<Self>> {
         let config = &options.cluster;
-        let listen = |address: SocketAddr, purpose: &str| {
-            listen::bind(address).with_context(|| format!("cannot listen for {purpose} on {address}"))
-        };
-        let control = listen(config.control, "control messages")?;
-        let chunks = listen(config.peer, "chunk requests")?;
         let files = MembershipFiles::open(&options.data_dir)?;
         let membership = files.membership(&config.name)?;
         if membership.is_none() && MetadataStore::exists(&options.data_dir) {
@@ -74,21 +86,20 @@ impl Cluster {
         let key = files.key()?;
         let token = TokenKey::new(config.token.0.as_bytes(), &config.name);
         let service = JoinService::new(token.clone(), files.clone(), &key, config.expect)?;
-        let metrics = Arc::new(PeerMetrics::default());
-        let listener = ControlListener::start(control, service.clone(), metrics.clone())?;
-        let description = describe(&options, listener.address(), chunks.local_addr()?).await?;
+        let description = describe(&options, host.listen(service.clone()).await?);
         let membership = match membership {
             Some(membership) => membership,
             None => {
                 let expect = config.expect;
                 let seeds = options.seeds.clone().unwrap_or_else(|| Arc::new(config.seeds.clone()));
                 let (description, service) = (description.clone(), &*service);
-                Joiner { token, seeds, expect, description, gate: service, key: &key, files: &files }.run().await?
+                let joiner = Joiner { token, seeds, expect, description, gate: service, key: &key, files: &files };
+                joiner.run_over(host.join_transport()).await?
             }
         };
         let identity = membership.identity(&key)?;
         let me = identity.node;
-        let (metadata, client) = open_metadata(&options, &membership, &identity, &listener).await?;
+        let (metadata, client, handlers) = open_metadata(&*host, &membership, &identity).await?;
         if let Some(authority) = &membership.begins_with {
             let commands = bootstrap_commands(
                 &membership,
@@ -101,8 +112,8 @@ impl Cluster {
             files.save(&Membership { begins_with: None, ..membership.clone() })?;
         }
         service.open(metadata.clone(), membership.clone());
-        if !wait_for_metadata(&metadata, &client, &membership, &description).await {
-            listener.close().await;
+        if !wait_for_metadata(&metadata, &*client, &membership, &description).await {
+            host.close().await;
             metadata.close().await;
             files.reset(&options.data_dir)?;
             return Err(JoinError::Forgotten(me.0).into());
@@ -128,13 +139,7 @@ impl Cluster {
         let (view, views) = watch::channel(None);
         let (lease, leases) = watch::channel(None);
         let (serving_tx, serving) = watch::channel(false);
-        let this = ThisNode {
-            me,
-            epoch,
-            plane: metadata.clone(),
-            control: client.clone(),
-            answerers: listener.handlers().clone(),
-        };
+        let this = ThisNode { me, epoch, plane: metadata.clone(), control: client.clone(), answerers: handlers };
         let cluster = Arc::new(Self {
             this,
             name: config.name.clone(),
@@ -144,8 +149,7 @@ impl Cluster {
             lease: leases.clone(),
             identity,
             metrics,
-            listener: listener.clone(),
-            chunks: Mutex::new(Some(chunks)),
+            host,
             serving_tx,
             removed: CancellationToken::new(),
             stop: CancellationToken::new(),
@@ -155,7 +159,7 @@ impl Cluster {
         cluster.register_service(Arc::new(MembershipHandler(leader.clone())));
         let (checker, own_lease, removed) = (client.clone(), leases, cluster.removed.clone());
         cluster.run(async move {
-            wait_for_removal(&metadata, &checker, &membership, &description, own_lease).await;
+            wait_for_removal(&metadata, &*checker, &membership, &description, own_lease).await;
             removed.cancel();
         });
         let node =
@@ -190,11 +194,10 @@ fn bootstrap_commands(
 }
 
 async fn open_metadata(
-    options: &NodeOptions,
+    host: &dyn Host,
     membership: &Membership,
     identity: &PeerIdentity,
-    listener: &ControlListener,
-) -> anyhow::Result<(MetadataStore, Arc<ControlChannels>)> {
+) -> anyhow::Result<(MetadataStore, Arc<dyn Control>, Arc<Handlers>)> {
     let slot: Arc<OnceLock<MetadataStore>> = Arc::default();
     let addresses: BTreeMap<u64, SocketAddr> =
         membership.known.iter().filter_map(|(node, address)| Some((*node, address.parse().ok()?))).collect();
@@ -205,22 +208,16 @@ async fn open_metadata(
         });
         current.or_else(|| addresses.get(&node.0).copied())
     };
-    let find: Arc<dyn Fn(NodeId) -> Option<SocketAddr> + Send + Sync> = Arc::new(find);
-    let client = ControlChannels::new(identity.clone(), find)?;
-    let channels = client.clone();
-    // Prefer the address in the metadata store. A new node has only the one in the Raft membership.
-    let connect = move |peer: &Peer| Ok(channels.channel_with_fallback(NodeId(peer.id), peer.address.parse().ok()));
-    let metadata = MetadataStore::member(&options.data_dir, identity.node, Grpc::new(Arc::new(connect))).await?;
+    let opened = host.open(identity, Arc::new(find)).await?;
     // This is the only place that sets the slot.
-    let _ = slot.set(metadata.clone());
-    listener.become_node(identity, Arc::new(metadata.group().clone()))?;
-    Ok((metadata, client))
+    let _ = slot.set(opened.0.clone());
+    Ok(opened)
 }
 
 /// Waits until the local replica has caught up. Returns `false` if this node was removed from the cluster.
 async fn wait_for_metadata(
     metadata: &MetadataStore,
-    control: &ControlChannels,
+    control: &dyn Control,
     membership: &Membership,
     description: &NodeDescription,
 ) -> bool {
@@ -252,20 +249,8 @@ async fn propose(metadata: &MetadataStore, command: Command) -> Reply {
     }
 }
 
-async fn describe(options: &NodeOptions, control: SocketAddr, peer: SocketAddr) -> anyhow::Result<NodeDescription> {
+fn describe(options: &NodeOptions, [nfs, peer, control]: [String; 3]) -> NodeDescription {
     let config = &options.cluster;
-    let host = address::advertised(config.advertise, control.ip(), &config.seeds).await?;
-    let advertise = |address: SocketAddr| {
-        let ip = if address.ip().is_unspecified() { host } else { address.ip() };
-        SocketAddr::new(ip, address.port()).to_string()
-    };
     let weight = Weight::of_cache(options.cache_bytes, STANDARD_CACHE).units().max(WEIGHT_MIN);
-    Ok(NodeDescription {
-        nfs: advertise(options.nfs),
-        peer: advertise(peer),
-        control: advertise(control),
-        zone: config.zone.clone(),
-        weight,
-        may_vote: config.may_vote.unwrap_or(true),
-    })
+    NodeDescription { nfs, peer, control, zone: config.zone.clone(), weight, may_vote: config.may_vote.unwrap_or(true) }
 }

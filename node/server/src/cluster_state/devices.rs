@@ -20,6 +20,7 @@ use forebay_meta::{
     state::{NodeId, NodeState},
 };
 use forebay_proto::nfs4::flex_files::DeviceId;
+use forebay_telemetry::panics::permanent;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::RwLock;
 use tokio::sync::watch;
@@ -81,7 +82,7 @@ impl Devices {
             ring_changes: watch::Sender::new(0),
         });
         node.register_service(devices.clone());
-        tokio::spawn(follow(Arc::downgrade(&devices)));
+        tokio::spawn(permanent("the list of pNFS devices", follow(Arc::downgrade(&devices))));
         devices
     }
 

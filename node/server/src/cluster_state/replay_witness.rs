@@ -26,6 +26,7 @@ use forebay_meta::{
     state::{NodeId, NodeState},
 };
 use forebay_proto::nfs4::ClientId;
+use forebay_telemetry::panics::permanent;
 use futures_util::{
     FutureExt as _,
     future::{BoxFuture, Shared},
@@ -172,7 +173,7 @@ impl ReplayWitness {
             in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
         });
         node.register_service(this.clone());
-        tokio::spawn(prune_answered(Arc::downgrade(&this)));
+        tokio::spawn(permanent("the replay witness", prune_answered(Arc::downgrade(&this))));
         this
     }
 

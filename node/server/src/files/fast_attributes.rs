@@ -223,13 +223,8 @@ mod tests {
     fn fast_encoder_matches_the_general_encoder() {
         let identity = Identity { cluster: "c".into(), handle_key: [1; 16] };
         let namespace = Namespace::new(Vec::new(), MetadataStore::in_memory(identity.clone()), &identity).unwrap();
-        let mut random = 0x9E37_79B9_7F4A_7C15_u64;
-        let mut next = || {
-            random ^= random << 13;
-            random ^= random >> 7;
-            random ^= random << 17;
-            random
-        };
+        let mut random = fastrand::Rng::with_seed(1);
+        let mut next = || random.u64(..);
         for _ in 0..2_000 {
             let mut time =
                 || Time { seconds: next().cast_signed() >> 20, nanoseconds: (next() % 1_000_000_000) as u32 };

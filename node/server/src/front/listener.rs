@@ -4,6 +4,7 @@ use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use forebay_cluster::listen::Acceptor;
 pub use forebay_cluster::listen::bind;
+use futures_util::future::BoxFuture;
 use ipnet::IpNet;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpListener;
@@ -26,7 +27,18 @@ pub async fn serve(server: Arc<Server>, listener: TcpListener, drain: Cancellati
 
 /// As [`serve`]. Connections from `proxies` must begin with a header of the PROXY protocol.
 pub async fn serve_behind(proxies: &[IpNet], server: Arc<Server>, listener: TcpListener, drain: CancellationToken) {
-    let on_accept = |mut stream, peer: SocketAddr| {
+    serve_boxed(proxies, server, listener, drain).await;
+}
+
+/// The future is boxed, so that the server is compiled in this crate and not in each caller's.
+fn serve_boxed(
+    proxies: &[IpNet],
+    server: Arc<Server>,
+    listener: TcpListener,
+    drain: CancellationToken,
+) -> BoxFuture<'_, ()> {
+    let stop = drain.clone();
+    let on_accept = move |mut stream, peer: SocketAddr| {
         server.metrics.connections_accepted.increment(1);
         if let Err(error) = tune(&stream) {
             tracing::debug!(%peer, %error, "cannot set socket options");
@@ -44,7 +56,7 @@ pub async fn serve_behind(proxies: &[IpNet], server: Arc<Server>, listener: TcpL
             }
         })
     };
-    ACCEPTOR.run(listener, drain.clone(), on_accept).await;
+    Box::pin(ACCEPTOR.run(listener, stop, on_accept))
 }
 
 fn tune(stream: &tokio::net::TcpStream) -> io::Result<()> {

@@ -64,13 +64,8 @@ mod tests {
     /// Compares the window with a set of all numbers seen.
     #[test]
     fn replays_are_rejected_in_any_order() {
-        let mut random = 0x9e37_79b9_7f4a_7c15_u64;
-        let mut next = |below: u32| {
-            random ^= random << 13;
-            random ^= random >> 7;
-            random ^= random << 17;
-            (random % u64::from(below)) as u32
-        };
+        let mut random = fastrand::Rng::with_seed(1);
+        let mut next = |below: u32| random.u32(..below);
         let (mut window, mut accepted, mut highest) = (Window::default(), BTreeSet::new(), 0_u32);
         for _ in 0..200_000 {
             let number = match next(8) {

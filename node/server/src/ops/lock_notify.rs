@@ -12,6 +12,7 @@ use forebay_proto::nfs4::{
     StateOwner,
     callback::{CallbackOp, CbNotifyLockArgs},
 };
+use forebay_telemetry::panics::permanent;
 use tokio::{sync::mpsc, time::Instant};
 
 use crate::{server::Server, state::waiting::Waiter};
@@ -41,7 +42,7 @@ async fn notify(waiter: Waiter) {
 pub fn register(server: &Arc<Server>, waiter: Waiter) {
     let queue = server.lock_waiters.get_or_init(|| {
         let (sender, receiver) = mpsc::channel(WAITERS_MAX);
-        tokio::spawn(watch(Arc::downgrade(server), receiver));
+        tokio::spawn(permanent("the notification of lock waiters", watch(Arc::downgrade(server), receiver)));
         sender
     });
     let _ = queue.try_send(waiter);

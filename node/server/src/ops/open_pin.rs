@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use forebay_telemetry::panics::permanent;
 use forebay_vfs::Credentials;
 use tokio::{sync::mpsc, time::Instant};
 
@@ -46,7 +47,7 @@ pub fn on_open(server: &Arc<Server>, node: &ExportObject, user: Credentials, rea
     if node.file.is_small() {
         let queue = server.opened.get_or_init(|| {
             let (sender, receiver) = mpsc::channel(QUEUE_MAX);
-            tokio::spawn(pin_small_files(Arc::downgrade(server), receiver));
+            tokio::spawn(permanent("the pinning of open files", pin_small_files(Arc::downgrade(server), receiver)));
             sender
         });
         // If the queue is full, a file that is removed through this node is still silly-renamed.

@@ -306,8 +306,11 @@ pub(super) fn recall_outdated(server: &Arc<Server>, info: &DelegationInfo) {
 /// has one and should get DELAY: while Linux has the delegation, its one retry would not look the name up again.
 pub(crate) fn recall_vanished(cx: &Context<'_>, put: Option<&FileHandle>) -> bool {
     let (server, current) = (cx.server, cx.file().ok().filter(|_| put.is_none()));
+    if !server.files.has_delegations() {
+        return false;
+    }
     let key = put.and_then(|handle| server.namespace.state_key(handle.as_bytes())).or(current.map(ExportObject::key));
-    let Some(key) = key.filter(|_| server.files.has_delegations()) else { return false };
+    let Some(key) = key else { return false };
     let is_readable = current.is_some_and(|node| matches!(node.attributes_now(), Some(Ok(_))));
     let reason = if is_readable { RecallReason::Changed } else { RecallReason::Removed };
     let recalled = server.files.of(key).begin_recall(key, None, Need::Change, server.now()).unwrap_or_default();

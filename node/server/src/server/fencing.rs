@@ -22,6 +22,7 @@ use forebay_cluster::{
 };
 use forebay_meta::state::{Home, NodeId, NodeState, State};
 use forebay_proto::nfs4::Status;
+use forebay_telemetry::panics::permanent;
 use forebay_vfs::SourceError;
 use futures_util::{StreamExt, future::join_all, stream};
 use parking_lot::Mutex;
@@ -225,7 +226,7 @@ impl Fencing {
         }
         let gate = gates.entry(export.to_owned()).or_default();
         if gate.send_if_modified(|gate| !std::mem::replace(&mut gate.is_settling, true)) {
-            tokio::spawn(self.clone().settle_all(export.to_owned(), gate.clone()));
+            tokio::spawn(permanent("fencing", self.clone().settle_all(export.to_owned(), gate.clone())));
         }
         Some(gate.subscribe())
     }

@@ -23,6 +23,7 @@ use forebay_proto::{
     rpc::Credential,
     xdr::Opaque,
 };
+use forebay_telemetry::panics::permanent;
 use forebay_vfs::{SourceError, SourceHandle};
 use tokio::{
     sync::OwnedSemaphorePermit,
@@ -84,9 +85,10 @@ pub(super) enum ConnectError {
 }
 
 pub(super) fn start(engine: &Arc<Engine>) -> Vec<JoinHandle<()>> {
-    let links = (0..engine.options.connections).map(|index| tokio::spawn(maintain_link(engine.clone(), index)));
+    let links = (0..engine.options.connections)
+        .map(|index| tokio::spawn(permanent("a connection to a source", maintain_link(engine.clone(), index))));
     let mut tasks: Vec<_> = links.collect();
-    tasks.push(tokio::spawn(probe(engine.clone())));
+    tasks.push(tokio::spawn(permanent("the probe of a source", probe(engine.clone()))));
     tasks
 }
 

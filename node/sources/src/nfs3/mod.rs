@@ -22,6 +22,7 @@ mod write;
 
 use std::{sync::Arc, time::Duration};
 
+use forebay_telemetry::panics::permanent;
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 use tokio::time::timeout;
@@ -96,7 +97,10 @@ impl Nfs3Source {
     }
 
     fn new(engine: Arc<Engine>, connection: Arc<Nfs3Connection>) -> Arc<Self> {
-        tokio::spawn(engine.released.clone().run_until_cancelled_owned(connect::maintain_mount(engine.clone())));
+        tokio::spawn(permanent(
+            "the mount of a source",
+            engine.released.clone().run_until_cancelled_owned(connect::maintain_mount(engine.clone())),
+        ));
         Arc::new(Self { engine, connection: Mutex::new(Some(connection)) })
     }
 

@@ -6,6 +6,7 @@ use forebay_proto::nfs4::{
     Op,
     ops::{destroy_clientid::DestroyClientidArgs, destroy_session::DestroySessionArgs},
 };
+use forebay_telemetry::panics::permanent;
 use tokio::{sync::mpsc, task::JoinHandle, time::timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -37,8 +38,8 @@ impl Nfs4Connection {
         let (callbacks, receiver) = mpsc::channel(CALLBACK_QUEUE);
         let engine = Engine::new(options, ids, counters, callbacks);
         let tasks = vec![
-            tokio::spawn(session_monitor::run(engine.clone())),
-            tokio::spawn(callback::serve(engine.clone(), receiver)),
+            tokio::spawn(permanent("the session with a source", session_monitor::run(engine.clone()))),
+            tokio::spawn(permanent("the callbacks of a source", callback::serve(engine.clone(), receiver))),
         ];
         Arc::new(Self { engine, tasks })
     }

@@ -358,11 +358,8 @@ mod tests {
     fn batches_respect_session_limits_and_cover_every_target() {
         let seed = 0x1001_u64;
         println!("seed {seed:#x}");
-        let mut state = seed;
-        let mut random = move |below: u64| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            (state >> 33) % below
-        };
+        let mut state = fastrand::Rng::with_seed(seed);
+        let mut random = move |below: u64| state.u64(..below);
         for round in 0..500 {
             let targets: Vec<_> = (0..random(60))
                 .map(|_| match random(3) {

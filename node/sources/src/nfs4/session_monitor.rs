@@ -8,6 +8,7 @@ use std::{
 };
 
 use forebay_proto::nfs4::sequence_status;
+use forebay_telemetry::panics::permanent;
 use tokio::time::{sleep, timeout};
 
 use super::{
@@ -66,7 +67,9 @@ pub(super) async fn run(engine: Arc<Engine>) {
 /// Runs a session's maintenance tasks until it is lost.
 pub(super) async fn monitor(engine: &Arc<Engine>, session: &Arc<Session>) {
     let tasks: Vec<_> = (0..engine.options.connections.clamp(1, 16))
-        .map(|index| tokio::spawn(maintain_link(engine.clone(), session.clone(), index)))
+        .map(|index| {
+            tokio::spawn(permanent("a connection to a source", maintain_link(engine.clone(), session.clone(), index)))
+        })
         .collect();
     tokio::select! {
         () = renew(engine, session) => {}

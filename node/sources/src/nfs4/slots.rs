@@ -117,11 +117,8 @@ mod tests {
     fn permits_and_slots_stay_in_step() {
         let seed = 0x0051_0751_u64;
         println!("seed {seed:#x}");
-        let mut state = seed;
-        let mut random = move |below: usize| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            (state >> 33) as usize % below
-        };
+        let mut state = fastrand::Rng::with_seed(seed);
+        let mut random = move |below: usize| state.usize(..below);
         let (mut slots, mut free, mut held) = (Slots::new(8), 8_usize, Vec::new());
         for step in 0..20_000 {
             let change = match random(3) {

@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use forebay_telemetry::panics::permanent_thread;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Semaphore;
 
@@ -80,7 +81,9 @@ impl Store {
         });
         store.metrics.degraded.set(0.0);
         let writer = Writer { store: Arc::clone(&store), opener, log: Some(recovered.log), quotas: Quotas::default() };
-        let thread = std::thread::Builder::new().name("cache-writer".into()).spawn(move || writer.run());
+        let thread = std::thread::Builder::new()
+            .name("cache-writer".into())
+            .spawn(move || permanent_thread("the writer of the NVMe store", || writer.run()));
         let path = || std::path::PathBuf::from("thread");
         let thread = thread.map_err(|source| OpenError::Io { path: path(), source })?;
         Ok((store, thread))

@@ -87,7 +87,7 @@ async fn replaced_and_removed_chunks_do_not_come_back() {
     cache.flush().await.unwrap();
     cache.replace_in_ram(key(1, 0), content(9, 9000), durable()).await;
     // The tombstone is already on stable storage, without a flush.
-    let image = device.after_power_cut(&mut super::Rng::new(0));
+    let image = device.after_power_cut(&mut super::Rng::with_seed(0));
     let after = without_ram(&std::sync::Arc::new(super::TestDevice::new(image)));
     assert_eq!(after.contains(&key(1, 0)), None);
     assert_eq!(after.contains(&key(1, 1)), Some(Tier::Nvme));

@@ -4,7 +4,7 @@ use std::{path::PathBuf, sync::Arc};
 
 use proptest::prelude::*;
 
-use super::{TestDevice, cache_on, content, durable, formatted, key, options, superblock};
+use super::{TestDevice, cache_on, durable, formatted, key, options, superblock};
 use crate::{
     ChunkKey, Placement, Tier,
     store::{
@@ -153,6 +153,14 @@ fn unfold(sparse: &[u8], length: usize) -> Vec<u8> {
     image
 }
 
+/// The data in the golden file, which is the output of splitmix64.
+fn golden_content(seed: u64, length: usize) -> bytes::Bytes {
+    let mix = |z: u64, (shift, factor): (u32, u64)| (z ^ (z >> shift)).wrapping_mul(factor);
+    let steps = [(30, 0xbf58_476d_1ce4_e5b9), (27, 0x94d0_49bb_1331_11eb), (31, 1)];
+    let states = (1..).map(|step| 0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(step).wrapping_add(seed));
+    states.flat_map(|state| steps.into_iter().fold(state, mix).to_le_bytes()).take(length).collect()
+}
+
 /// To regenerate the file after a deliberate format change: `FOREBAY_BLESS=1 cargo test golden`.
 #[tokio::test]
 async fn the_golden_store_is_written_as_it_was_and_can_be_read() {
@@ -160,10 +168,10 @@ async fn the_golden_store_is_written_as_it_was_and_can_be_read() {
     let device = formatted(&shape);
     let cache = cache_on(&device, &options(1));
     // Flush after each step, so that batches and checkpoints do not depend on timing.
-    cache.insert(key(1, 0), content(1, 100), durable()).await.unwrap();
+    cache.insert(key(1, 0), golden_content(1, 100), durable()).await.unwrap();
     cache.flush().await.unwrap();
     let placement = Placement { export: 2, expires: Some(1_900_000_000), pinned: true, ..durable() };
-    cache.insert(key(2, 3), content(2, 5000), placement).await.unwrap();
+    cache.insert(key(2, 3), golden_content(2, 5000), placement).await.unwrap();
     cache.flush().await.unwrap();
     cache.remove(&key(1, 0)).await;
     cache.flush().await.unwrap();
@@ -180,6 +188,6 @@ async fn the_golden_store_is_written_as_it_was_and_can_be_read() {
     let device = Arc::new(TestDevice::new(unfold(&golden, usize::try_from(shape.blocks()).unwrap() * BLOCK)));
     let cache = cache_on(&device, &options(1));
     assert_eq!(cache.contains(&key(1, 0)), None);
-    assert_eq!(cache.get(&key(2, 3)).await, Some((content(2, 5000), Tier::Nvme)));
+    assert_eq!(cache.get(&key(2, 3)).await, Some((golden_content(2, 5000), Tier::Nvme)));
     assert_eq!(cache.stats().pinned_bytes, 8192);
 }

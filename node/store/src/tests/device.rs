@@ -62,9 +62,9 @@ impl TestDevice {
     pub fn after_power_cut(&self, rng: &mut Rng) -> Vec<u8> {
         let image = self.image.lock();
         let mut survived = image.durable.clone();
-        let survival = rng.below(5);
+        let survival = rng.u64(..5);
         for block in &image.unsynced {
-            if rng.below(4) < survival {
+            if rng.u64(..4) < survival {
                 let at = usize::try_from(*block).unwrap() * BLOCK;
                 survived[at..at + BLOCK].copy_from_slice(&image.current[at..at + BLOCK]);
             }

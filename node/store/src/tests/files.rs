@@ -155,15 +155,9 @@ async fn a_removed_directory_degrades_the_store_and_it_comes_back_with_the_direc
 /// The store's file is sparse, on a 24 MiB file system that fills up while chunks are written.
 #[tokio::test]
 async fn a_full_file_system_degrades_the_store() {
-    if !rustix::process::geteuid().is_root() {
-        println!("skipped: only root may mount");
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
-    if !run(Command::new("mount").args(["-t", "tmpfs", "-o", "size=24m", "tmpfs"]).arg(dir.path())) {
-        println!("skipped: tmpfs cannot be mounted here");
-        return;
-    }
+    let is_mounted = run(Command::new("mount").args(["-t", "tmpfs", "-o", "size=24m", "tmpfs"]).arg(dir.path()));
+    assert!(is_mounted, "cannot mount a tmpfs: run the test as root");
     let reserved = Cache::open(at(dir.path(), 40 << 20)).unwrap_err();
     assert!(matches!(reserved, OpenError::NoSpace { .. }), "{reserved}");
     // The default retry interval keeps the store degraded until the assertions.
@@ -201,15 +195,15 @@ async fn flipped_bits_are_misses() {
     }
     cache.close().await;
     drop(cache);
-    let mut rng = Rng::new(5);
+    let mut rng = Rng::with_seed(5);
     let file = File::options().read(true).write(true).open(dir.path().join(FILE_NAME)).unwrap();
     let length = file.metadata().unwrap().len();
     let flips = length * 8 / 1_000_000;
     for _ in 0..flips {
-        let at = 2 * BLOCK as u64 + rng.below(length - 2 * BLOCK as u64);
+        let at = 2 * BLOCK as u64 + rng.u64(..length - 2 * BLOCK as u64);
         let mut byte = [0];
         file.read_exact_at(&mut byte, at).unwrap();
-        file.write_all_at(&[byte[0] ^ 1 << rng.below(8)], at).unwrap();
+        file.write_all_at(&[byte[0] ^ 1 << rng.u64(..8)], at).unwrap();
     }
     file.sync_all().unwrap();
     drop(file);

@@ -26,26 +26,7 @@ mod simulation;
 
 use device::TestDevice;
 
-/// A seeded pseudo-random number generator (splitmix64).
-pub struct Rng(u64);
-
-impl Rng {
-    pub fn new(seed: u64) -> Self {
-        Self(seed)
-    }
-
-    pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    pub fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
-    }
-}
+pub use fastrand::Rng;
 
 pub fn key(file: u128, index: u32) -> ChunkKey {
     ChunkKey { file, version: 7, index }
@@ -57,10 +38,10 @@ pub fn durable() -> Placement {
 
 /// Pseudo-random content that `seed` determines.
 pub fn content(seed: u64, length: usize) -> Bytes {
-    let mut rng = Rng::new(seed);
+    let mut rng = Rng::with_seed(seed);
     let mut bytes = Vec::with_capacity(length + 8);
     while bytes.len() < length {
-        bytes.extend_from_slice(&rng.next().to_le_bytes());
+        bytes.extend_from_slice(&rng.u64(..).to_le_bytes());
     }
     bytes.truncate(length);
     bytes.into()

@@ -27,12 +27,12 @@ struct Model {
 }
 
 fn length_of(key: &ChunkKey, generation: u64) -> usize {
-    let mut rng = Rng::new(key.file as u64 * 1000 + u64::from(key.index) * 31 + generation);
-    match rng.below(4) {
+    let mut rng = Rng::with_seed(key.file as u64 * 1000 + u64::from(key.index) * 31 + generation);
+    match rng.u64(..4) {
         0 => 0,
-        1 => rng.below(3000) as usize,
-        2 => rng.below(20_000) as usize,
-        _ => rng.below(150_000) as usize,
+        1 => rng.u64(..3000) as usize,
+        2 => rng.u64(..20_000) as usize,
+        _ => rng.u64(..150_000) as usize,
     }
 }
 
@@ -85,12 +85,12 @@ impl Model {
     }
 
     async fn step(&mut self, cache: &Arc<Cache>, rng: &mut Rng) {
-        let (file, index) = (u128::from(rng.below(FILES)), rng.below(CHUNKS) as u32);
+        let (file, index) = (u128::from(rng.u64(..FILES)), rng.u64(..CHUNKS) as u32);
         let key = key(file, index);
-        match rng.below(100) {
+        match rng.u64(..100) {
             0..50 => {
                 let generation = self.state(&key).generation;
-                let pinned = rng.below(20) == 0;
+                let pinned = rng.u64(..20) == 0;
                 let placement = Placement { pinned, ..durable() };
                 cache.insert(key, self.bytes(&key, generation), placement).await.ok();
             }
@@ -111,7 +111,7 @@ impl Model {
                 cache.remove_file(file).await;
             }
             92..95 => {
-                cache.pin_file(file, rng.below(3) == 0).await.ok();
+                cache.pin_file(file, rng.u64(..3) == 0).await.ok();
             }
             _ => {
                 cache.flush().await.unwrap();
@@ -125,25 +125,25 @@ fn flip_bits(image: &mut [u8], rng: &mut Rng, count: u64) {
     // Spare the superblocks: losing both would leave no store to test.
     let first = 2 * BLOCK as u64;
     for _ in 0..count {
-        let at = first + rng.below(image.len() as u64 - first);
-        image[usize::try_from(at).unwrap()] ^= 1 << rng.below(8);
+        let at = first + rng.u64(..image.len() as u64 - first);
+        image[usize::try_from(at).unwrap()] ^= 1 << rng.u64(..8);
     }
 }
 
 /// Simulates a crash, possibly with corruption, and returns the resulting device image.
 async fn crash(cache: Arc<Cache>, device: &TestDevice, rng: &mut Rng) -> Vec<u8> {
-    let power_cut = rng.below(2) == 0;
-    if rng.below(4) == 0 {
+    let power_cut = rng.u64(..2) == 0;
+    if rng.u64(..4) == 0 {
         cache.close().await;
     }
     let mut image = if power_cut { device.after_power_cut(rng) } else { device.bytes() };
-    match rng.below(4) {
+    match rng.u64(..4) {
         0 => flip_bits(&mut image, rng, 40),
         // Overwrite a range of the device. Not after a power cut, when the checkpoint may be too old to reveal a lost
         // log tail: see docs/internals/formats.md.
         1 if !power_cut => {
-            let start = 2 * BLOCK + rng.below(image.len() as u64 - 65 * BLOCK as u64) as usize;
-            let length = rng.below(60) as usize * BLOCK;
+            let start = 2 * BLOCK + rng.u64(..image.len() as u64 - 65 * BLOCK as u64) as usize;
+            let length = rng.u64(..60) as usize * BLOCK;
             image[start..start + length].fill(0xa5);
         }
         _ => {}
@@ -153,10 +153,10 @@ async fn crash(cache: Arc<Cache>, device: &TestDevice, rng: &mut Rng) -> Vec<u8>
 
 async fn simulate(seed: u64, steps: u64) -> (u64, u64, u64) {
     println!("seed {seed}");
-    let mut rng = Rng::new(seed);
-    let shape = superblock(96 + 32 * rng.below(4) as u32, 4 + rng.below(5) as u32);
+    let mut rng = Rng::with_seed(seed);
+    let shape = superblock(96 + 32 * rng.u64(..4) as u32, 4 + rng.u64(..5) as u32);
     let mut device = formatted(&shape);
-    let ram = if rng.below(2) == 0 { 1 } else { 400_000 };
+    let ram = if rng.u64(..2) == 0 { 1 } else { 400_000 };
     let open = |device: &Arc<TestDevice>| {
         Cache::open_with(&options(ram), Some(opener(device)), super::now, std::time::Duration::from_secs(1))
     };

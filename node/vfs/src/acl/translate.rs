@@ -263,13 +263,10 @@ mod tests {
         to_permissions(allowed, false)
     }
 
-    /// Returns numbers below a bound, from a linear congruential generator.
+    /// Returns numbers below a bound.
     fn random(seed: u64) -> impl FnMut(u32) -> u32 {
-        let mut state = seed;
-        move |bound| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            (state >> 33) as u32 % bound
-        }
+        let mut state = fastrand::Rng::with_seed(seed);
+        move |bound| state.u32(..bound)
     }
 
     #[test]

@@ -240,7 +240,7 @@ fn change_is_visible_despite_concurrent_listings() {
     settled_files(&export, 700);
     let stop = std::sync::atomic::AtomicBool::new(false);
     let relaxed = std::sync::atomic::Ordering::Relaxed;
-    let mut random = 0x9E37_79B9_7F4A_7C15_u64;
+    let mut random = fastrand::Rng::with_seed(1);
     std::thread::scope(|scope| {
         for _ in 0..3 {
             scope.spawn(|| {
@@ -251,10 +251,7 @@ fn change_is_visible_despite_concurrent_listings() {
         }
         let mut from_memory = 0;
         for size in 1..1_500 {
-            random ^= random << 13;
-            random ^= random >> 7;
-            random ^= random << 17;
-            let name = format!("f{}", random % 700);
+            let name = format!("f{}", random.u32(..700));
             from_memory += usize::from(cached_entries(&export.source) > 0);
             let file = File::options().write(true).open(export.path(&name)).unwrap();
             file.set_len(100 + size).unwrap();

@@ -193,13 +193,8 @@ fn objects(source: &LocalSource) -> BTreeMap<Vec<u8>, (ObjectId, u64)> {
 #[test]
 fn repeated_listings_match_a_fresh_listing() {
     on_each(|export| {
-        let mut random = 0x9E37_79B9_7F4A_7C15_u64;
-        let mut below = |limit: u64| {
-            random ^= random << 13;
-            random ^= random >> 7;
-            random ^= random << 17;
-            random % limit
-        };
+        let mut random = fastrand::Rng::with_seed(1);
+        let mut below = |limit: u64| random.u64(..limit);
         for step in 0..120 {
             let path = |number: u64| export.path(&format!("entry{number}"));
             let (one, other) = (path(below(12)), path(below(12)));

@@ -7,14 +7,12 @@ use rustix::mount::{MountFlags, MountPropagationFlags};
 
 use super::*;
 
-/// Runs `test` in a mount namespace of its own, where those are allowed.
+/// Runs `test` in a mount namespace of its own.
 fn in_own_mounts(test: impl FnOnce() + Send + 'static) {
     std::thread::spawn(|| {
         // SAFETY: only this thread leaves the namespace, and it ends with the test.
-        if unsafe { libc::unshare(libc::CLONE_NEWNS | libc::CLONE_FS) } != 0 {
-            eprintln!("skipped: mount namespaces are not allowed here");
-            return;
-        }
+        let status = unsafe { libc::unshare(libc::CLONE_NEWNS | libc::CLONE_FS) };
+        assert_eq!(status, 0, "cannot create a mount namespace: run the test as root");
         let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
         rustix::mount::mount_change("/", private).expect("own namespace");
         test();

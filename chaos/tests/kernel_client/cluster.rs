@@ -1,0 +1,242 @@
+//! Kernel clients use several nodes of a three-node cluster.
+
+use std::{fs, io::Read as _, path::Path, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use forebay_chaos::lab::{
+    kernel::Kernel,
+    net::Net,
+    run,
+    server::{Behind, Export, NODES, Server},
+    traffic_counter::TrafficCounter,
+};
+
+use super::{Tree, WRITER, acknowledged, check_outcome, client, pair_at, plain_export, stop_writer, wait_for_acks};
+
+/// An export whose clients may close files without a flush.
+fn export_without_quotas(directory: &Path) -> Vec<Export> {
+    let options = "rw,no_root_squash,delegations=on,source_quotas=none";
+    vec![Export { name: "/data", directory: directory.into(), options }]
+}
+
+/// Locks and writes are coherent across nodes: record locks, `flock`, and a database that both clients update.
+/// `FOREBAY_INCREMENTS` sets the number of transactions per client.
+#[test]
+fn two_clients_of_two_nodes_lock_and_share_a_database() -> Result<()> {
+    let net = Net::create()?;
+    let tree = Tree::create()?;
+    let data = tree.directory("data", 0o777)?;
+    let mut server = Server::start_in_cluster(&net, plain_export(&data), 10, Behind::Forebay, 0)?;
+    let ports = [server.nfs_address_of(0).port(), server.nfs_address_of(1).port()];
+    let increments = std::env::var("FOREBAY_INCREMENTS").ok().and_then(|text| text.parse().ok()).unwrap_or(40);
+    pair_at(&net, ports, increments)?;
+    server.terminate()?;
+    Ok(())
+}
+
+/// Linux 6.12 closes files unflushed under write delegations. A reader at another node must see them complete.
+#[test]
+fn closed_file_with_write_delegation_is_complete_on_another_node() -> Result<()> {
+    const FILES: usize = 40;
+    let net = Net::create()?;
+    let tree = Tree::create()?;
+    let data = tree.directory("data", 0o777)?;
+    let mut server = Server::start_in_cluster(&net, export_without_quotas(&data), 10, Behind::Forebay, 0)?;
+    let boot = |role: &str, kernel: Kernel| {
+        let guest = client(&net, include_str!("../guest/ahead.sh")).variable("ROLE", role).variable("FILES", FILES);
+        let port = server.nfs_address_of(usize::from(role == "reader")).port();
+        guest.variable("PORT", port).kernel(kernel).limit(Duration::from_secs(300)).boot(&net)
+    };
+    let (mut writer, mut reader) = (boot("writer", Kernel::V6_12)?, boot("reader", Kernel::UserMode)?);
+    reader.wait_for("MARK ready")?;
+    writer.wait_for("MARK closed")?;
+    reader.signal("closed")?;
+    reader.wait_for("MARK changed")?;
+    writer.signal("changed")?;
+    check_outcome("the writer", writer.wait()?)?;
+    check_outcome("the reader", reader.wait()?)?;
+    let recalled: u64 =
+        (0..NODES).map(|node| server.counter(node, "forebay_delegations_recalled_total")).sum::<Result<_>>()?;
+    ensure!(recalled >= FILES as u64 / 2, "most files were flushed before any recall: {recalled} recalls");
+    server.terminate()?;
+    Ok(())
+}
+
+/// The delegations and unflushed data of a Linux 6.12 client survive the failure of its home node.
+#[test]
+fn write_delegations_survive_a_failover() -> Result<()> {
+    const FILES: usize = 20;
+    let net = Net::create()?;
+    let tree = Tree::create()?;
+    let data = tree.directory("data", 0o777)?;
+    let mut server = Server::start_in_cluster(&net, export_without_quotas(&data), 60, Behind::Forebay, 0)?;
+    let switch = net.link_to(server.nfs_address_of(0))?;
+    let boot = |role: &str, kernel: Kernel, port: u16| {
+        let guest =
+            client(&net, include_str!("../guest/ahead-failover.sh")).variable("ROLE", role).variable("FILES", FILES);
+        guest.variable("PORT", port).kernel(kernel).limit(Duration::from_secs(300)).boot(&net)
+    };
+    let mut writer = boot("writer", Kernel::V6_12, switch.address.port())?;
+    let mut reader = boot("reader", Kernel::UserMode, server.nfs_address_of(2).port())?;
+    reader.wait_for("MARK ready")?;
+    writer.wait_for("MARK written")?;
+    let held = server.counter(0, "forebay_delegations{kind=\"write\"}")?;
+    ensure!(held > FILES as u64, "the writer has only {held} write delegations");
+    ensure!(fs::read(data.join("held"))?.is_empty(), "the writer has no dirty data");
+    server.kill9()?;
+    switch.switch_to(server.nfs_address_of(1));
+    writer.signal("killed")?;
+    writer.wait_for("MARK closed")?;
+    reader.signal("closed")?;
+    reader.wait_for("MARK changed")?;
+    writer.signal("changed")?;
+    check_outcome("the writer", writer.wait()?)?;
+    check_outcome("the reader", reader.wait()?)?;
+    let count = |name| (1..NODES).map(|node| server.counter(node, name)).sum::<Result<u64>>();
+    ensure!(count("forebay_delegations_recalled_total")? >= FILES as u64, "the delegations did not follow the writer");
+    ensure!(count("forebay_delegations_revoked_total")? == 0, "the writer has lost a delegation");
+    ensure!(fs::read_to_string(data.join("held"))? == "unsent\nalso unsent\n", "dirty data did not reach the source");
+    Ok(())
+}
+
+/// A balancer may send a client's next connection to any node. The home node must send callbacks through that node.
+#[test]
+fn delegation_recall_reaches_client_through_any_relaying_node() -> Result<()> {
+    let net = Net::create()?;
+    let tree = Tree::create()?;
+    let data = tree.directory("data", 0o777)?;
+    for round in 1..=2 {
+        fs::write(data.join(format!("file{round}")), "before\n")?;
+    }
+    let mut server = Server::start_in_cluster(&net, plain_export(&data), 60, Behind::Forebay, 0)?;
+    let switch = net.link_to(server.nfs_address_of(0))?;
+    let boot = |role: &str, port: u16| {
+        let guest = client(&net, include_str!("../guest/relayed.sh")).variable("ROLE", role).variable("PORT", port);
+        guest.limit(Duration::from_secs(200)).boot(&net)
+    };
+    let count = |name| (0..NODES).map(|node| server.counter(node, name)).sum::<Result<u64>>();
+    let mut writer = boot("writer", server.nfs_address_of(2).port())?;
+    writer.wait_for("MARK ready")?;
+    let mut reader = boot("reader", switch.address.port())?;
+    for round in 1..=2 {
+        reader.wait_for(&format!("MARK read {round}"))?;
+        switch.switch_to(server.nfs_address_of(round));
+        reader.signal(&format!("broken{round}"))?;
+        reader.wait_for(&format!("MARK connected {round}"))?;
+        writer.signal(&format!("connected{round}"))?;
+        writer.wait_for(&format!("MARK changed {round}"))?;
+        reader.signal(&format!("changed{round}"))?;
+        ensure!(server.counter(round, "forebay_nfs_relayed_total")? > 0, "node {round} has relayed nothing");
+    }
+    check_outcome("the reader", reader.wait()?)?;
+    check_outcome("the writer", writer.wait()?)?;
+    ensure!(count("forebay_delegations_recalled_total")? >= 2, "the reader did not have both delegations");
+    ensure!(count("forebay_delegations_revoked_total")? == 0, "the reader has lost a delegation");
+    server.terminate()?;
+    Ok(())
+}
+
+/// An export is added, made read-only and removed while a kernel has the root mounted. Changes made at one node must
+/// take effect at the mounted node.
+#[test]
+fn exports_are_added_changed_and_removed_under_a_mounted_root() -> Result<()> {
+    let net = Net::create()?;
+    let tree = Tree::create()?;
+    let data = tree.directory("data", 0o777)?;
+    let extra = tree.directory("data/more", 0o777)?;
+    std::fs::write(extra.join("file"), "inside\n")?;
+    std::fs::write(data.join("other"), "other\n")?;
+    let mut server = Server::start_in_cluster(&net, plain_export(&data), 10, Behind::Forebay, 1)?;
+    let change = |arguments: &[&str]| -> Result<()> {
+        let (succeeded, output) = server.export(arguments)?;
+        println!("{output}");
+        ensure!(succeeded, "{arguments:?}: {output}");
+        Ok(())
+    };
+    let guest = client(&net, include_str!("../guest/exports.sh"));
+    let guest = guest.variable("PORT", server.nfs_address_of(0).port());
+    let mut guest = guest.limit(Duration::from_secs(200)).boot(&net)?;
+    guest.wait_for("MARK ready")?;
+    change(&["add", &format!("/more={},no_root_squash", server.source_url("/data/more"))])?;
+    guest.signal("added")?;
+    guest.wait_for("MARK written")?;
+    change(&["set", "/more", "ro"])?;
+    guest.signal("read-only")?;
+    guest.wait_for("MARK refused")?;
+    change(&["set", "/more", "rw"])?;
+    guest.signal("writable")?;
+    guest.wait_for("MARK closed")?;
+    change(&["rm", "/more", "--force"])?;
+    guest.signal("removed")?;
+    check_outcome("exports", guest.wait()?)?;
+    server.terminate()?;
+    Ok(())
+}
+
+/// With pNFS, a large file is read directly from its stripe owners, and almost none is proxied by the mounted node.
+#[test]
+fn pnfs_reads_large_file_directly_from_stripe_owners() -> Result<()> {
+    const SIZE: u64 = 320 << 20;
+    let net = Net::create()?;
+    let tree = Tree::create()?;
+    let data = tree.directory("data", 0o755)?;
+    let large = data.join("large");
+    let mut random = fs::File::open("/dev/urandom")?.take(SIZE);
+    std::io::copy(&mut random, &mut fs::File::create(&large)?)?;
+    fs::write(data.join("small"), "small")?;
+    let digest = run(std::process::Command::new("sha256sum").arg(&large))?;
+    let digest = digest.split(' ').next().context("a digest")?;
+    let mut server = Server::start_in_cluster(&net, plain_export(&data), 10, Behind::Forebay, 0)?;
+    let traffic = TrafficCounter::start(&net, (0..NODES).map(|node| server.pnfs_address_of(node)).collect())?;
+    let guest = client(&net, include_str!("../guest/straight.sh")).variable("DIGEST", digest);
+    let mut guest = guest.limit(Duration::from_secs(300)).boot(&net)?;
+    guest.wait_for("MARK read")?;
+    let count = |name| (0..NODES).map(|node| server.counter(node, name)).collect::<Result<Vec<u64>>>();
+    let (read, pnfs) = (count("forebay_nfs_read_bytes_total")?, count("forebay_pnfs_read_bytes_total")?);
+    let sent = traffic.bytes()?;
+    println!("bytes read per node: {read:?}, with pNFS: {pnfs:?}, sent: {sent:?}\n{}", guest.console());
+    ensure!(pnfs.iter().sum::<u64>() >= SIZE / 100 * 95, "too few bytes read with pNFS: {pnfs:?}");
+    ensure!(pnfs.iter().filter(|bytes| **bytes > 0).count() > 1, "pNFS reads used only one node: {pnfs:?}");
+    ensure!(read[0] - pnfs[0] <= SIZE / 100 * 5, "{} bytes were proxied by the mounted node", read[0] - pnfs[0]);
+    // Confirm with packet counters that the mounted node sends little more than its own stripes.
+    ensure!(sent[0] <= pnfs[0] + SIZE / 100 * 5, "the mounted node sent {} bytes", sent[0]);
+    ensure!(sent.iter().sum::<u64>() >= SIZE, "the file was read, and {sent:?} bytes were sent");
+    guest.signal("changed")?;
+    check_outcome("straight", guest.wait()?)?;
+    server.terminate()?;
+    Ok(())
+}
+
+fn latest_backup(tree: &Path) -> Result<std::path::PathBuf> {
+    let backups = fs::read_dir(tree.join(".forebay")).context("copies on the source")?;
+    let backups = backups.filter_map(|entry| Some(entry.ok()?.path()));
+    backups
+        .filter(|path| path.extension().is_some_and(|extension| extension == "copy"))
+        .max()
+        .context("a copy on the source")
+}
+
+/// All nodes and disks are lost while a client writes under a lock. After a restore from the backup on the source, the
+/// client continues with its old filehandles and reclaims its lock, without remounting.
+#[test]
+fn client_survives_restore_after_loss_of_all_nodes() -> Result<()> {
+    let net = Net::create()?;
+    let tree = Tree::create()?;
+    let data = tree.directory("data", 0o755)?;
+    let mut server = Server::start_in_cluster(&net, plain_export(&data), 10, Behind::Forebay, 1)?;
+    let mut guest = client(&net, WRITER).variable("VERSION", "4.2").limit(Duration::from_secs(300)).boot(&net)?;
+    wait_for_acks(&mut guest, 20)?;
+    // Wait for a backup that includes the client record, which is written a second or two after the mount.
+    std::thread::sleep(Duration::from_secs(5));
+    let backup = latest_backup(&data)?;
+    let before = acknowledged(&guest);
+    server.wipe_and_restore(&backup)?;
+    wait_for_acks(&mut guest, 20)?;
+    let in_file = fs::read_to_string(data.join("ledger"))?.lines().count();
+    ensure!(in_file >= before + 20, "{before} lines were acknowledged before, {in_file} are in the file");
+    stop_writer(guest, &data)?;
+    let status = server.admin_get("/status")?;
+    ensure!(status.contains("\"grace_clients_expected\":0"), "the grace period has not ended: {status}");
+    server.terminate()?;
+    Ok(())
+}

@@ -1,0 +1,23 @@
+//! Tests with network namespaces and real kernels. They are one program, because linking one is slow.
+
+mod balancers;
+mod both_sides;
+mod deploy_files;
+mod differential;
+mod fleet;
+mod floating;
+mod history;
+mod image;
+mod kerberos;
+mod kernel_client;
+mod lab;
+mod scenarios;
+mod shipped_kernel;
+mod tls;
+mod tutorial;
+mod userspace_clients;
+
+/// `FOREBAY_CHAOS_SEED`, or 1.
+fn seed() -> u64 {
+    std::env::var("FOREBAY_CHAOS_SEED").map_or(1, |seed| seed.parse().expect("FOREBAY_CHAOS_SEED is a number"))
+}

@@ -1,0 +1,108 @@
+//! A Raft member on a disk in memory, for the cluster simulation. This module is not part of the stable interface.
+//!
+//! The log and the state machine are the product's. Only RocksDB and the log's writer thread are replaced. The applied
+//! state is not stored, so a restarted member replays its log, and there are no snapshots.
+
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, watch};
+
+use super::{
+    Core, Group, Options, StartError, Transport,
+    log_disk::{Contents, StoredEntries},
+    log_store::LogStore,
+    log_writer::{Write, complete, mark_durable},
+    state_machine::StateMachine,
+    types::{Entry, LogIdOf, Vote},
+};
+
+/// How long a write takes to become durable.
+const SYNC_TIME: Duration = Duration::from_millis(1);
+
+/// The durable part of one node's Raft log. It outlives the processes that use it.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct Disk {
+    stored: Mutex<Stored>,
+    is_stalled: watch::Sender<bool>,
+}
+
+#[derive(Debug, Default)]
+struct Stored {
+    entries: BTreeMap<u64, Entry>,
+    vote: Option<Vote>,
+    committed: Option<LogIdOf>,
+    /// Identifies the process that may write.
+    process: u64,
+}
+
+impl Disk {
+    /// Starts a member on this disk.
+    pub(crate) async fn start<C: Core>(
+        self: &Arc<Self>,
+        options: &Options,
+        transport: Arc<dyn Transport>,
+    ) -> Result<Group<C>, StartError> {
+        self.cut_power();
+        let (contents, process) = {
+            let stored = self.stored.lock();
+            let entries = stored.entries.values().cloned().map(Ok);
+            (Contents::load(stored.vote, stored.committed, None, entries), stored.process)
+        };
+        let contents = contents.map_err(|error| StartError::Raft(error.to_string()))?;
+        let (log, contents, queue) = LogStore::without_writer(self.clone(), contents);
+        tokio::spawn(self.clone().write_all(process, contents, queue));
+        Group::start_on(options, transport, StateMachine::volatile(), log).await
+    }
+
+    /// Makes writes wait, or lets them continue.
+    pub fn set_stalled(&self, is_stalled: bool) {
+        self.is_stalled.send_replace(is_stalled);
+    }
+
+    /// Loses the writes that are not durable yet, and all later ones of the member that is running.
+    pub fn cut_power(&self) {
+        self.stored.lock().process += 1;
+    }
+
+    async fn write_all(
+        self: Arc<Self>,
+        process: u64,
+        contents: Arc<Mutex<Contents>>,
+        mut queue: mpsc::Receiver<Write>,
+    ) {
+        let (mut writes, mut is_stalled) = (Vec::new(), self.is_stalled.subscribe());
+        while queue.recv_many(&mut writes, usize::MAX).await > 0 {
+            tokio::time::sleep(SYNC_TIME).await;
+            let _ = is_stalled.wait_for(|is_stalled| !is_stalled).await;
+            let mut stored = self.stored.lock();
+            let failure = (stored.process != process).then(|| (io::ErrorKind::Other, "the power is off".to_owned()));
+            if failure.is_none() {
+                writes.iter().for_each(|write| stored.apply(write));
+                stored.committed = contents.lock().committed;
+                mark_durable(&mut contents.lock(), &writes);
+            }
+            writes.drain(..).for_each(|write| complete(write, failure.as_ref()));
+        }
+    }
+}
+
+impl Stored {
+    fn apply(&mut self, write: &Write) {
+        match write {
+            Write::Append { entries, .. } => {
+                self.entries.extend(entries.iter().map(|entry| (entry.log_id.index, entry.clone())));
+            }
+            Write::Vote { vote, .. } => self.vote = Some(*vote),
+            Write::Truncate { first, .. } => drop(self.entries.split_off(first)),
+            Write::Purge { .. } => unreachable!("only a snapshot allows a purge"),
+        }
+    }
+}
+
+impl StoredEntries for Disk {
+    fn read(&self, start: u64, end: u64, _max_bytes: usize) -> io::Result<(Vec<Entry>, bool)> {
+        Ok((self.stored.lock().entries.range(start..end.max(start)).map(|(_, entry)| entry.clone()).collect(), true))
+    }
+}

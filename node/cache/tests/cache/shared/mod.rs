@@ -1,0 +1,16 @@
+//! The caches of several nodes in one process, over one source. Requests go to file owners, each byte is fetched once,
+//! and no node or network failure makes a node serve state from before an acknowledged mutation.
+
+mod cancellation;
+mod cluster;
+mod delegation_clients;
+mod delegations;
+mod faults;
+mod fetching;
+mod histories;
+mod outside_writers;
+mod pnfs;
+mod prefetch;
+mod publishing;
+mod ring_change;
+mod visibility;

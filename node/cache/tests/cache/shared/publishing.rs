@@ -1,0 +1,371 @@
+//! Publishing at the source under `read-mostly`: clients of one node or of three get the old version or the new one.
+
+use std::{
+    ops::ControlFlow,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use forebay_cache::{CachedOptions, CachedVolume, Consistency, Policy};
+use forebay_fixtures::{HANG_TIMEOUT, apply, superuser};
+use forebay_vfs::{
+    Credentials, NewObject, SeekWhat, SetAttributes, SourceError,
+    volume::{FileAt, NameIn, Object, Volume},
+};
+
+use crate::shared::cluster::{Cluster, Member};
+
+const MIB: usize = 1 << 20;
+const NODES: [u64; 2] = [1, 3];
+
+async fn start(nodes: u64, policy: Policy) -> Cluster {
+    let cluster = Cluster::start(nodes, CachedOptions { policy, readahead: 0, ..CachedOptions::default() }).await;
+    cluster.members.values().for_each(|member| member.cached.set_prefetching(false));
+    cluster
+}
+
+async fn read_mostly(nodes: u64) -> Cluster {
+    start(nodes, Policy::preset(Consistency::Scratch)).await
+}
+
+/// The files expire while their directory is still valid.
+async fn with_expired_files(nodes: u64) -> Cluster {
+    let files = Duration::from_nanos(1);
+    start(nodes, Policy { acregmin: files, acregmax: files, ..Policy::preset(Consistency::Scratch) }).await
+}
+
+fn volume(member: &Member) -> CachedVolume {
+    CachedVolume(member.cached.clone())
+}
+
+async fn walk(member: &Member, path: &str) -> Result<Arc<dyn Object>, SourceError> {
+    let mut object: Arc<dyn Object> = member.root.clone();
+    for name in path.split('/') {
+        object = volume(member).lookup(&superuser(), &object, name.as_bytes()).await?;
+    }
+    Ok(object)
+}
+
+/// Opens a file by its filehandle and reads as many bytes as its size says, as a kernel does.
+async fn cat(member: &Member, file: &Arc<dyn Object>) -> Result<Vec<u8>, SourceError> {
+    let (volume, user, mut all) = (volume(member), superuser(), Vec::new());
+    volume.refresh_to_open(&user, file).await?;
+    let size = volume.attributes(&user, file).await?.size as usize;
+    while all.len() < size {
+        let (bytes, _) = volume.read(&user, file, all.len() as u64, MIB.min(size - all.len())).await?;
+        assert!(!bytes.is_empty(), "the file ends at {} of {size}", all.len());
+        all.extend_from_slice(&bytes);
+    }
+    Ok(all)
+}
+
+#[apply(in_virtual_time)]
+async fn vanished_file_repairs_the_whole_path_on_all_nodes_before_the_reply() {
+    for nodes in NODES {
+        let cluster = read_mostly(nodes).await;
+        cluster.files.put("tools/current/bin/tool", b"old");
+        cluster.files.put("tools/next/bin/tool", b"new");
+        let mut known = Vec::new();
+        for member in cluster.members.values() {
+            known.push(walk(member, "tools/current/bin/tool").await.unwrap());
+        }
+        swap(&cluster, "tools/current", "tools/next");
+
+        assert_eq!(cat(cluster.node(1), &known[0]).await, Err(SourceError::Stale));
+        for member in cluster.members.values() {
+            let file = walk(member, "tools/current/bin/tool").await.unwrap();
+            assert_eq!(cat(member, &file).await.unwrap(), b"new", "{:?} of {nodes}", member.id);
+        }
+    }
+}
+
+async fn list(member: &Member, dir: &Arc<dyn Object>) -> Result<Vec<String>, SourceError> {
+    let mut listed = Vec::new();
+    let mut sink = |entry: forebay_vfs::DirectoryEntry<Arc<dyn Object>>| {
+        // The server omits an entry with such an error.
+        if !matches!(entry.file, Some(Err(SourceError::Stale))) {
+            listed.push(String::from_utf8(entry.name.to_vec()).unwrap());
+        }
+        ControlFlow::Continue(())
+    };
+    assert!(volume(member).read_directory(&superuser(), dir, 0, (100, MIB).into(), true, &mut sink).await?);
+    listed.sort();
+    Ok(listed)
+}
+
+/// Replaces the directory `current` with `next`, and removes the old tree.
+fn swap(cluster: &Cluster, current: &str, next: &str) {
+    cluster.files.rename(current, "old");
+    cluster.files.rename(next, current);
+    cluster.files.remove("old");
+}
+
+#[apply(in_virtual_time)]
+async fn removed_directory_that_the_source_keeps_for_an_open_file_is_stale() {
+    for nodes in NODES {
+        let cluster = read_mostly(nodes).await;
+        let (user, set) = (superuser(), SetAttributes::default());
+        cluster.files.0.model.lock().keeps_removed = true;
+        cluster.files.put("file", b"");
+        for member in cluster.members.values() {
+            for call in ["lookup", "open", "list", "attributes", "create", "mkdir", "link"] {
+                let current = format!("{call} at {}", member.id.0);
+                cluster.files.put(&format!("{current}/library"), b"old");
+                cluster.files.put("next/library", b"new");
+                let (volume, dir) = (volume(member), walk(member, &current).await.unwrap());
+                swap(&cluster, &current, "next");
+
+                let result = match call {
+                    "lookup" => volume.lookup(&user, &dir, b"library").await.map(drop),
+                    "open" => volume.lookup_to_open(&user, &dir, b"library").await.map(drop),
+                    "list" => list(member, &dir).await.map(drop),
+                    "attributes" => volume.attributes_at_source(&user, &dir).await.map(drop),
+                    "create" => volume.create(&user, &dir, b"log", true, &set).await.map(drop),
+                    "link" => volume.link(&user, &walk(member, "file").await.unwrap(), &dir, b"link").await.map(drop),
+                    _ => volume.make(&user, &dir, b"logs", &NewObject::Directory, &set).await.map(drop),
+                };
+                assert_eq!(result, Err(SourceError::Stale), "{current} of {nodes}");
+                for member in cluster.members.values() {
+                    let file = walk(member, &format!("{current}/library")).await.unwrap();
+                    assert_eq!(cat(member, &file).await.unwrap(), b"new", "{current} of {nodes}");
+                }
+            }
+        }
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn vanished_directory_repairs_the_path_although_a_client_has_mutated_it() {
+    for nodes in NODES {
+        let cluster = read_mostly(nodes).await;
+        for member in cluster.members.values() {
+            let (current, set) = (format!("at {}", member.id.0), SetAttributes::default());
+            cluster.files.put(&format!("{current}/bin/tool"), b"old");
+            cluster.files.put("next/bin/tool", b"new");
+            let (volume, dir) = (volume(member), walk(member, &format!("{current}/bin")).await.unwrap());
+            let refused = volume.make(&superuser(), &dir, b"tool", &NewObject::Directory, &set).await;
+            assert_eq!(refused.map(drop), Err(SourceError::Errno(libc::EEXIST)));
+            swap(&cluster, &current, "next");
+
+            assert_eq!(volume.attributes(&superuser(), &dir).await, Err(SourceError::Stale));
+            let file = walk(member, &format!("{current}/bin/tool")).await.unwrap();
+            assert_eq!(cat(member, &file).await.unwrap(), b"new", "{current} of {nodes}");
+        }
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn silent_node_does_not_block_a_repair_and_gets_it_later() {
+    // No timeout ends during the test.
+    let hour = Duration::from_secs(3_600);
+    let cluster = start(3, Policy { acregmin: hour, acdirmin: hour, ..Policy::preset(Consistency::Scratch) }).await;
+    let (reader, silent) = (cluster.node(1), cluster.node(3));
+    // The silent node is the owner of some of these parents.
+    let trees: Vec<_> = (0..24).map(|number| format!("{number}/current")).collect();
+    trees.iter().for_each(|tree| cluster.files.put(&format!("{tree}/old"), b""));
+    let mut known = Vec::new();
+    for tree in &trees {
+        known.push(walk(silent, tree).await.unwrap().id());
+    }
+    let first = walk(reader, &trees[0]).await.unwrap();
+    cluster.net.cut_off(silent.id);
+    for tree in &trees {
+        cluster.files.put("next/new", b"");
+        swap(&cluster, tree, "next");
+    }
+
+    assert_eq!(list(reader, &first).await, Err(SourceError::Stale));
+    assert_eq!(list(reader, &walk(reader, &trees[0]).await.unwrap()).await.unwrap(), ["new"]);
+    cluster.net.heal();
+    for (tree, old) in trees.iter().zip(known) {
+        let repaired = async {
+            while walk(silent, tree).await.unwrap().id() == old {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::time::timeout(HANG_TIMEOUT, repaired).await.unwrap_or_else(|_| panic!("{tree} stays outdated"));
+    }
+}
+
+/// Replaces a file as `rsync` does.
+fn replace(cluster: &Cluster, path: &str, content: &[u8]) {
+    cluster.files.put(".temporary", content);
+    cluster.files.rename(".temporary", path);
+}
+
+#[apply(in_virtual_time)]
+async fn file_that_was_opened_after_its_removal_stays_readable_until_it_is_closed() {
+    for nodes in NODES {
+        let cluster = read_mostly(nodes).await;
+        for member in cluster.members.values() {
+            let (name, volume, user) = (format!("at {}", member.id.0), volume(member), superuser());
+            cluster.files.put(&name, b"old");
+            let file = walk(member, &name).await.unwrap();
+            cat(member, &file).await.unwrap();
+            replace(&cluster, &name, b"new");
+
+            volume.refresh_to_open(&user, &file).await.unwrap();
+            let pin = volume.keep_open(&user, &file).await.unwrap();
+            cluster.members.values().for_each(|member| member.cached.expire_metadata());
+            assert_eq!(volume.attributes_at_source(&user, &file).await, Err(SourceError::Stale));
+            assert!(volume.resolve_now(file.fsid(), &file.id().handle).is_some());
+            assert_eq!(volume.attributes(&user, &file).await.unwrap().size, 3);
+            assert_eq!(volume.read(&user, &file, 0, 3).await.unwrap().0, "old", "{name} of {nodes}");
+            assert_eq!(cat(member, &walk(member, &name).await.unwrap()).await.unwrap(), b"new");
+            drop(pin);
+            assert_eq!(volume.read(&user, &file, 0, 3).await, Err(SourceError::Stale));
+        }
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn replaced_file_does_not_expire_other_directories() {
+    for nodes in NODES {
+        let cluster = read_mostly(nodes).await;
+        cluster.files.put("tools/tool", b"old");
+        cluster.files.put("assets/wood", b"");
+        let member = cluster.node(1);
+        let (tools, assets) = (walk(member, "tools").await.unwrap(), walk(member, "assets").await.unwrap());
+        list(member, &tools).await.unwrap();
+        volume(member).attributes(&superuser(), &assets).await.unwrap();
+        let file = walk(member, "tools/tool").await.unwrap();
+        walk(cluster.node(nodes), "tools/tool").await.unwrap();
+        replace(&cluster, "tools/tool", b"new");
+
+        assert_eq!(cat(member, &file).await, Err(SourceError::Stale));
+        assert!(volume(member).attributes_now(&*assets).is_some(), "of {nodes}");
+        for member in cluster.members.values() {
+            assert_ne!(walk(member, "tools/tool").await.unwrap().id(), file.id(), "{:?} of {nodes}", member.id);
+        }
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn cached_listing_of_a_removed_directory_has_the_old_names() {
+    for nodes in NODES {
+        let cluster = with_expired_files(nodes).await;
+        for member in cluster.members.values() {
+            let current = format!("at {}", member.id.0);
+            cluster.files.put(&format!("{current}/old"), b"");
+            cluster.files.put("next/new", b"");
+            let dir = walk(member, &current).await.unwrap();
+            assert_eq!(list(member, &dir).await.unwrap(), ["old"]);
+            swap(&cluster, &current, "next");
+
+            assert_eq!(list(member, &dir).await.unwrap(), ["old"], "{current} of {nodes}");
+            let dir = walk(member, &current).await.unwrap();
+            assert_eq!(list(member, &dir).await.unwrap(), ["new"], "{current} of {nodes}");
+
+            // A listing that needs a second call would end early.
+            cluster.files.put("next/newer", b"");
+            swap(&cluster, &current, "next");
+            let mut is_full = |_| ControlFlow::Break(());
+            let listed =
+                volume(member).read_directory(&superuser(), &dir, 0, (100, MIB).into(), true, &mut is_full).await;
+            assert_eq!(listed, Err(SourceError::Stale), "{current} of {nodes}");
+        }
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn listing_has_the_names_of_files_that_were_replaced() {
+    for nodes in NODES {
+        let cluster = with_expired_files(nodes).await;
+        let names: Vec<_> = (10..40).map(|number| format!("f{number}")).collect();
+        names.iter().for_each(|name| cluster.files.put(&format!("d/{name}"), b"old"));
+        for replaced in [0, 10] {
+            names[..replaced].iter().for_each(|name| replace(&cluster, &format!("d/{name}"), b"new"));
+            for member in cluster.members.values() {
+                let dir = walk(member, "d").await.unwrap();
+                assert_eq!(list(member, &dir).await.unwrap(), names, "{:?} of {nodes}", member.id);
+            }
+        }
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn partly_cached_file_is_opened_at_its_new_version() {
+    for nodes in NODES {
+        let cluster = read_mostly(nodes).await;
+        for size in [7, 2 * MIB, 3 * MIB, 5 * MIB + 1] {
+            for reader in cluster.members.values() {
+                let name = format!("{size} at {}", reader.id.0);
+                cluster.files.put(&name, vec![b'o'; 3 * MIB]);
+                let file = walk(reader, &name).await.unwrap();
+                volume(reader).read(&superuser(), &file, 0, 100).await.unwrap();
+                cluster.files.put(&name, vec![b'n'; size]);
+                assert!(cat(reader, &file).await.unwrap() == vec![b'n'; size], "{name} of {nodes}");
+            }
+        }
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn file_with_several_links_gets_no_read_delegation() {
+    let cluster = read_mostly(1).await;
+    cluster.files.put("single", b"text");
+    cluster.files.put("linked", b"text");
+    cluster.files.link("linked", "link");
+    for (name, is_allowed) in [("single", true), ("linked", false)] {
+        let file = walk(cluster.node(1), name).await.unwrap();
+        cat(cluster.node(1), &file).await.unwrap();
+        assert_eq!(volume(cluster.node(1)).allows_delegation(&*file, false), is_allowed, "{name}");
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn seek_does_not_report_the_holes_of_another_version() {
+    for nodes in NODES {
+        let cluster = read_mostly(nodes).await;
+        cluster.files.put("image", vec![b'o'; 2 * MIB]);
+        let (member, user) = (cluster.node(1), superuser());
+        let file = walk(member, "image").await.unwrap();
+        cat(member, &file).await.unwrap();
+        cluster.files.edit("image", |content| [0, 2 * MIB as u64].into_iter().for_each(|size| content.truncate(size)));
+
+        let data = volume(member).seek(&user, FileAt { file: &file, offset: 0 }, SeekWhat::Data).await.unwrap();
+        let (bytes, _) = volume(member).read(&user, &file, 0, 1).await.unwrap();
+        assert!(data == Some(0) || bytes[0] == 0, "a hole is reported where READ returns data");
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn cached_refusal_does_not_block_a_write_that_the_source_allows() {
+    for nodes in NODES {
+        let cluster = read_mostly(nodes).await;
+        let user = Credentials { uid: 1000, gid: 1000, groups: Arc::from([]) };
+        cluster.files.put("shared", b"text");
+        let mut files = Vec::new();
+        for member in cluster.members.values() {
+            let file = walk(member, "shared").await.unwrap();
+            assert!(!volume(member).access(&user, &file).await.unwrap().write);
+            files.push((member, file));
+        }
+        cluster.files.chmod("shared", 0o666);
+        for (member, file) in files {
+            assert!(volume(member).access_to_write(&user, &file).await.unwrap().write, "{:?} of {nodes}", member.id);
+        }
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn mutation_applies_to_all_spellings_at_a_source_that_ignores_case() {
+    for nodes in NODES {
+        let cluster = read_mostly(nodes).await;
+        cluster.upstream.ignores_case.store(true, Ordering::Relaxed);
+        let (writer, user) = (volume(cluster.node(1)), superuser());
+        let root: Arc<dyn Object> = cluster.node(1).root.clone();
+        let assert_exists = async |expected: bool| {
+            for member in cluster.members.values() {
+                assert_eq!(walk(member, "README").await.is_ok(), expected, "{:?} of {nodes}", member.id);
+            }
+        };
+        assert_exists(false).await;
+        writer.create(&user, &root, b"readme", true, &SetAttributes::default()).await.unwrap();
+        assert_exists(true).await;
+        let (from, to) =
+            (NameIn { directory: &root, name: &"readme".into() }, NameIn { directory: &root, name: &"other".into() });
+        writer.rename(&user, from, to, &|_| false).await.unwrap();
+        assert_exists(false).await;
+    }
+}

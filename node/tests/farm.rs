@@ -1,0 +1,275 @@
+//! A test cluster: a source and nodes in separate processes, each on its own loopback address.
+
+use std::{
+    collections::BTreeMap,
+    net::{Ipv4Addr, SocketAddr, TcpListener},
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use forebay_fixtures::{
+    HANG_TIMEOUT,
+    process::{Process, Serve as _},
+};
+use forebay_node::{
+    admin::{Status, cluster::Members},
+    client::{Session, SessionOptions},
+};
+
+const NFS: u16 = 20_490;
+const CONTROL: u16 = 20_510;
+const PEER: u16 = 20_500;
+const ADMIN: u16 = 20_491;
+
+/// The join token.
+pub const TOKEN: &str = "a token that only the test knows";
+
+pub struct Farm {
+    pub home: tempfile::TempDir,
+    /// `a` and `b` of the farm's addresses, 127.a.b.x.
+    net: (u8, u8),
+    _reservation: TcpListener,
+    source: Process,
+    pub nodes: Vec<Option<Process>>,
+    pub expect: usize,
+    source_admin: SocketAddr,
+    seeds: usize,
+    /// The address offset of each node that has been moved.
+    moved: BTreeMap<usize, u8>,
+    /// The export's options.
+    pub options: &'static str,
+}
+
+fn forebay() -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_forebay"));
+    command.env("FOREBAY_LOG", "info").env("FOREBAY_REBALANCE", "on");
+    command
+}
+
+impl Farm {
+    /// Starts a source with a directory tree, for a cluster of `expect` nodes. No node is started.
+    pub fn new(expect: usize) -> Self {
+        // Loopback addresses that no other test has.
+        let reserve =
+            |net: (u8, u8)| Some((net, TcpListener::bind((Ipv4Addr::new(127, net.0, net.1, 254), NFS)).ok()?));
+        let mut nets = std::iter::repeat_with(|| (fastrand::u8(40..240), fastrand::u8(1..250)));
+        let (net, _reservation) = nets.find_map(reserve).unwrap();
+        let home = tempfile::tempdir().unwrap();
+        std::fs::create_dir(home.path().join("tree")).unwrap();
+        std::fs::write(home.path().join("token"), TOKEN).unwrap();
+        let address = SocketAddr::from((Ipv4Addr::new(127, net.0, net.1, 100), NFS));
+        let admin = SocketAddr::new(address.ip(), ADMIN);
+        let tree = home.path().join("tree");
+        let mut command = forebay();
+        command.serve(&home.path().join("source"), address, admin);
+        command.arg(format!("--export=/tree=file://{},no_root_squash,backup=visible", tree.display()));
+        let source = Process::spawn(&mut command, &home.path().join("log-source")).unwrap();
+        let farm = Self {
+            home,
+            net,
+            _reservation,
+            source,
+            nodes: Vec::new(),
+            expect,
+            source_admin: admin,
+            seeds: expect,
+            moved: BTreeMap::new(),
+            options: "no_root_squash",
+        };
+        farm.wait("the source", || farm.http_get(admin, "/healthz").is_some());
+        farm
+    }
+
+    /// Nodes join through the first `seeds` nodes.
+    pub fn with_seeds(mut self, seeds: usize) -> Self {
+        self.seeds = seeds;
+        self
+    }
+
+    pub fn address(&self, node: usize, port: u16) -> SocketAddr {
+        let host = 1 + node as u8 + self.moved.get(&node).copied().unwrap_or(0);
+        SocketAddr::from((Ipv4Addr::new(127, self.net.0, self.net.1, host), port))
+    }
+
+    pub fn nfs(&self, node: usize) -> SocketAddr {
+        self.address(node, NFS)
+    }
+
+    pub fn source_address(&self) -> SocketAddr {
+        SocketAddr::from((Ipv4Addr::new(127, self.net.0, self.net.1, 100), NFS))
+    }
+
+    pub fn admin(&self, node: usize) -> SocketAddr {
+        self.address(node, ADMIN)
+    }
+
+    pub fn control(&self, node: usize) -> SocketAddr {
+        self.address(node, CONTROL)
+    }
+
+    /// Starts a node, or starts it again.
+    pub fn start(&mut self, node: usize) {
+        self.start_with(node, &[]);
+    }
+
+    pub fn start_with(&mut self, node: usize, extra: &[String]) {
+        let has_flag = |flag: &str| extra.iter().any(|argument| argument.starts_with(flag));
+        let seeds: Vec<_> = (0..self.seeds).filter(|_| !has_flag("--join")).map(|seed| self.control(seed)).collect();
+        let mut command = self.command(node);
+        command.member(self.control(node), self.address(node, PEER), &seeds, Some(self.expect).filter(|it| node < *it));
+        command.args(["--cluster=farm", "--lease-seconds=10"]);
+        command.arg(format!("--export=/tree=nfs://{}/tree,{}", self.source_address(), self.options));
+        if !has_flag("--token-file") {
+            command.arg("--token-file").arg(self.home.path().join("token"));
+        }
+        self.launch(node, command.args(extra));
+    }
+
+    /// Starts a node that belongs to no cluster. `extra` has its exports.
+    pub fn start_standalone(&mut self, node: usize, extra: &[String]) {
+        self.launch(node, self.command(node).args(extra));
+    }
+
+    fn command(&self, node: usize) -> Command {
+        let (mut command, data) = (forebay(), self.home.path().join(format!("data-{node}")));
+        command.serve(&data, self.nfs(node), self.admin(node)).arg("--ram-cache=64MiB");
+        command
+    }
+
+    fn launch(&mut self, node: usize, command: &mut Command) {
+        let process = Process::spawn(command, &self.home.path().join(format!("log-{node}"))).unwrap();
+        if self.nodes.len() <= node {
+            self.nodes.resize_with(node + 1, || None);
+        }
+        self.nodes[node] = Some(process);
+    }
+
+    /// Assigns the node another address. The node must be stopped.
+    pub fn change_address(&mut self, node: usize) {
+        *self.moved.entry(node).or_default() += 20;
+    }
+
+    pub fn kill(&mut self, node: usize) {
+        self.nodes[node].take().unwrap().kill();
+    }
+
+    /// Suspends the node with SIGSTOP until it is thawed. Its peers get no notification.
+    pub fn freeze(&self, node: usize) {
+        self.nodes[node].as_ref().unwrap().signal(libc::SIGSTOP);
+    }
+
+    pub fn thaw(&self, node: usize) {
+        self.nodes[node].as_ref().unwrap().signal(libc::SIGCONT);
+    }
+
+    pub fn wipe(&self, node: usize) {
+        std::fs::remove_dir_all(self.home.path().join(format!("data-{node}"))).unwrap();
+    }
+
+    pub fn log(&self, node: usize) -> String {
+        std::fs::read_to_string(self.home.path().join(format!("log-{node}"))).unwrap_or_default()
+    }
+
+    pub fn http_get(&self, admin: SocketAddr, path: &str) -> Option<String> {
+        let response = minreq::get(format!("http://{admin}{path}")).with_timeout(10).send().ok()?;
+        (response.status_code == 200).then(|| response.as_str().unwrap_or_default().to_owned())
+    }
+
+    pub fn metrics(&self, node: usize) -> String {
+        self.http_get(self.address(node, ADMIN), "/metrics").unwrap_or_default()
+    }
+
+    pub fn source_metrics(&self) -> String {
+        self.http_get(self.source_admin, "/metrics").unwrap_or_default()
+    }
+
+    pub fn status(&self, node: usize) -> Option<Status> {
+        serde_json::from_str(&self.http_get(self.address(node, ADMIN), "/status")?).ok()
+    }
+
+    pub fn members(&self, node: usize) -> Option<Members> {
+        self.status(node)?.members
+    }
+
+    /// Polls until `condition` is true, and fails after [`HANG_TIMEOUT`].
+    pub fn wait(&self, what: &str, mut condition: impl FnMut() -> bool) {
+        let begun = Instant::now();
+        while !condition() {
+            assert!(begun.elapsed() < HANG_TIMEOUT, "not within {HANG_TIMEOUT:?}: {what}");
+            std::thread::sleep(Duration::from_millis(30));
+        }
+    }
+
+    /// The indices of the running nodes.
+    pub fn running(&self) -> Vec<usize> {
+        (0..self.nodes.len()).filter(|node| self.nodes[*node].is_some()).collect()
+    }
+
+    /// Waits until all running nodes are in one cluster and agree on the ring and the leader.
+    pub fn wait_for_ring(&self) {
+        let running = self.running();
+        self.wait("one ring of all", || {
+            let statuses: Vec<_> = running.iter().filter_map(|node| self.status(*node)).collect();
+            let members: Vec<_> = statuses.iter().filter_map(|status| status.members.clone()).collect();
+            members.len() == running.len()
+                && members.iter().all(|status| {
+                    status.ring_members == running.len()
+                        && status.leader.is_some()
+                        && status.leader == members[0].leader
+                        && status.ring_epoch == members[0].ring_epoch
+                })
+                && statuses.iter().all(|status| status.cluster == statuses[0].cluster)
+        });
+    }
+
+    /// The URL of `path` at the source, for use in an export.
+    pub fn source_url(&self, path: &str) -> String {
+        format!("nfs://{}{path}", SocketAddr::from((Ipv4Addr::new(127, self.net.0, self.net.1, 100), NFS)))
+    }
+
+    /// Runs `forebay export …` against a node. Returns whether it succeeded, and its output.
+    pub fn export(&self, node: usize, arguments: &[&str]) -> (bool, String) {
+        let admin = format!("--admin={}", self.address(node, ADMIN));
+        let output = Command::new(env!("CARGO_BIN_EXE_forebay")).arg("export").args(arguments).arg(admin).output();
+        let output = output.unwrap();
+        let text = [output.stdout, output.stderr].concat();
+        (output.status.success(), String::from_utf8_lossy(&text).into_owned())
+    }
+
+    /// The index of the leader.
+    pub fn leader(&self) -> usize {
+        let members = self.running().into_iter().find_map(|node| self.members(node)?.leader);
+        let leader = members.expect("no leader");
+        self.running()
+            .into_iter()
+            .find(|node| self.members(*node).unwrap().me == leader)
+            .expect("leader is not running")
+    }
+
+    /// Waits for three voters, so that the cluster tolerates the failure of any one node.
+    pub fn wait_for_voters(&self) {
+        self.wait("three voters", || {
+            let members = self.running().into_iter().find_map(|node| self.members(node));
+            members.is_some_and(|members| members.nodes.iter().filter(|node| node.role == "voter").count() == 3)
+        });
+    }
+
+    pub async fn client(&self, node: usize, owner: &str) -> Session {
+        Session::open(&SessionOptions::new(self.nfs(node), owner, 0, 0)).await.unwrap()
+    }
+
+    /// Like [`Farm::client`], but without sending RECLAIM_COMPLETE.
+    pub async fn reclaiming_client(&self, node: usize, owner: &str) -> Session {
+        let options = SessionOptions { reclaim_complete: false, ..SessionOptions::new(self.nfs(node), owner, 0, 0) };
+        Session::open(&options).await.unwrap()
+    }
+
+    /// Suspends or resumes the source's process.
+    pub fn freeze_source(&self, is_frozen: bool) {
+        self.source.signal(if is_frozen { libc::SIGSTOP } else { libc::SIGCONT });
+    }
+
+    pub fn source_is_running(&mut self) -> bool {
+        self.source.exit_status().is_none()
+    }
+}
