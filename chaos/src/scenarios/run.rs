@@ -116,7 +116,9 @@ fn finish(mut harness: Harness<'_>, plan: &Plan, scenario: &Scenario, logs: Opti
     let may_reclaim = plan.node_options.iter().any(|option| option == "--failover=reclaim");
     record.address_overlap = harness.cluster.addresses().ok().map(|monitor| monitor.longest_overlap());
     let limits = if plan.floating { scenario.floating_limits() } else { scenario.limits };
-    let limits = Limits { time_scale: plan.patience, may_reclaim, ..limits };
+    // A debug build completes too few calls for a percentile: the few that wait for a failed file owner would decide it.
+    let max_slowdown = limits.max_slowdown.filter(|_| !cfg!(debug_assertions));
+    let limits = Limits { time_scale: plan.patience, may_reclaim, max_slowdown, ..limits };
     let mut verdicts = check(&record, &limits);
     scenario.fail_undecided(plan, &mut verdicts);
     Ok(Report::new(plan, seconds, &record, verdicts))

@@ -8,7 +8,7 @@ use std::{
 
 use super::{
     content, durable,
-    files::{SPAWNING, at},
+    files::{SPAWNING, at, reopen},
     key,
 };
 use crate::Cache;
@@ -23,7 +23,7 @@ fn length_of(index: u32) -> usize {
 #[tokio::test]
 async fn child_that_writes_until_it_is_killed() {
     let Some(directory) = std::env::var_os(DIRECTORY) else { return };
-    let cache = Cache::open(at(directory.as_ref(), 64 << 20)).unwrap();
+    let cache = reopen(at(directory.as_ref(), 64 << 20));
     for index in 0.. {
         let bytes = content(u64::from(index), length_of(index));
         cache.insert(key(1, index), bytes, durable()).await.unwrap();
@@ -49,7 +49,6 @@ fn write_and_kill(directory: &Path, wanted: u32) -> (u32, Option<u32>) {
         .args(["--exact", "tests::kill::child_that_writes_until_it_is_killed", "--nocapture"])
         .env(DIRECTORY, directory)
         .stdout(Stdio::piped())
-        .stderr(Stdio::null())
         .spawn()
         .unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
@@ -86,5 +85,6 @@ async fn killed_process_loses_only_unflushed_chunks() {
                 assert!(bytes == content(u64::from(index), length_of(index)), "wrong bytes");
             }
         }
+        cache.close().await;
     }
 }
