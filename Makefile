@@ -29,6 +29,8 @@ TESTED = $(call WITH_ROCKSDB,0) RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARG
 # Most tests wait much of the time, so the queue has four slots for each processor.
 NEXTEST = $(CARGO) nextest run --locked --workspace -j $$((4 * $$(nproc))) \
   --config 'target."cfg(all())".runner=["$(CURDIR)/chaos/run-test"]'
+# Randomised and exhaustive tests, which `make check` leaves to `make test`.
+SLOW := histories|checker_detects|cancellation::|simulation|never_stale|ram_usage|snapshot_round|stored_rows|concurrent_listings|stable_entries
 DIST_TOOLS := $(BUILD)/dist-tools
 # C libraries that let `make dist ARCH=…` run a foreign binary to generate its man pages.
 LIBC_x86_64 := libc6-amd64-cross
@@ -58,8 +60,8 @@ demo: deps-build ## build Forebay quickly and run the demo, with one node and wi
 	$(BUILD)/release/forebay demo
 	$(BUILD)/release/forebay demo --nodes 3
 
-check: fmt nextest deps-test ## check formatting and lints, and run the unit, protocol and cache tests
-	$(TESTED) $(NEXTEST) --lib --test protocol --test cache --test structure --test documents
+check: fmt nextest deps-test ## check formatting and lints, and run the quick unit, protocol and cache tests
+	$(TESTED) $(NEXTEST) --lib --test protocol --test cache --test structure --test documents -E 'not test(/$(SLOW)/)'
 
 ifdef ONLY
 test: build-tests
