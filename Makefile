@@ -26,8 +26,8 @@ WITH_ROCKSDB = ROCKSDB_LIB_DIR=$$(CARGO=$(CARGO) meta/rocksdb $(BUILD)/rocksdb $
 RELEASED = $(call WITH_ROCKSDB,2);
 # Clippy runs while the tests are built, because a separate run would compile everything twice.
 TESTED = $(call WITH_ROCKSDB,0) RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings__CLIPPY_HACKERY__;
-# Most tests wait much of the time, so the queue has four slots for each processor.
-NEXTEST = $(CARGO) nextest run --locked --workspace -j $$((4 * $$(nproc))) \
+# Many tests wait much of the time, so the queue has two slots for each processor.
+NEXTEST = $(CARGO) nextest run --locked --workspace -j $$((2 * $$(nproc))) \
   --config 'target."cfg(all())".runner=["$(CURDIR)/chaos/run-test"]'
 # Randomised and exhaustive tests, which `make check` leaves to `make test`.
 SLOW := histories|checker_detects|cancellation::|simulation|never_stale|ram_usage|snapshot_round|stored_rows|concurrent_listings|stable_entries

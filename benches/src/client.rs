@@ -10,14 +10,14 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, bail};
+use forebay_node::client::{compound_record, create_session_args};
 use forebay_proto::{
     limits::IO_MAX,
     nfs4::{
-        Attr, Attributes, Bitmap, ClientId, Component, CompoundHeader, FileHandle, LimitedOpaque, Op, OpReply,
-        PROC_COMPOUND, PROGRAM, SessionId, StateOwner, Stateid, Status, VERSION, open,
+        Attr, Attributes, Bitmap, ClientId, Component, FileHandle, LimitedOpaque, Op, OpReply, SessionId, StateOwner,
+        Stateid, Status, open,
         ops::{
             close::CloseArgs,
-            create_session::{ChannelAttributes, CreateSessionArgs},
             destroy_clientid::DestroyClientidArgs,
             destroy_session::DestroySessionArgs,
             exchange_id::{ClientOwner, ExchangeIdArgs, StateProtectArgs},
@@ -30,8 +30,8 @@ use forebay_proto::{
             sequence::SequenceArgs,
         },
     },
-    rpc::{AuthSys, CallHeader, Credential, marker},
-    xdr::{List, Opaque, Writer, Xdr},
+    rpc::{AuthSys, Credential, marker},
+    xdr::{List, Opaque},
 };
 
 use crate::wire::{decode, failure};
@@ -40,8 +40,6 @@ use crate::wire::{decode, failure};
 pub const MINOR_VERSION: u32 = 2;
 /// Reply timeout.
 pub const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Allowance for COMPOUND overhead around a maximum-size payload.
-const COMPOUND_OVERHEAD: u32 = 4096;
 
 /// A file or directory found during set-up.
 #[derive(Clone, Debug)]
@@ -130,29 +128,7 @@ impl Client {
             bail!("EXCHANGE_ID: unexpected result type");
         };
         self.clientid = exchanged.clientid;
-        let channel = ChannelAttributes {
-            header_pad_size: 0,
-            max_request_size: IO_MAX + COMPOUND_OVERHEAD,
-            max_response_size: IO_MAX + COMPOUND_OVERHEAD,
-            max_response_size_cached: COMPOUND_OVERHEAD,
-            max_operations: 16,
-            max_requests: self.slots,
-            rdma_ird: List::default(),
-        };
-        let create = CreateSessionArgs {
-            clientid: self.clientid,
-            sequence: exchanged.sequence,
-            flags: 0,
-            fore: channel.clone(),
-            back: ChannelAttributes {
-                max_request_size: COMPOUND_OVERHEAD,
-                max_response_size: COMPOUND_OVERHEAD,
-                max_requests: 1,
-                ..channel
-            },
-            callback_program: 0x4000_0000,
-            callback_security: List::default(),
-        };
+        let create = create_session_args(self.clientid, exchanged.sequence, self.slots, 16);
         let OpReply::CreateSession(Ok(created)) = self.call_without_session(Op::CreateSession(create))? else {
             bail!("CREATE_SESSION: unexpected result type");
         };
@@ -191,14 +167,7 @@ impl Client {
 
     fn compound(&mut self, ops: &[Op]) -> Result<Vec<OpReply>> {
         self.xid += 1;
-        let mut writer = Writer::new();
-        let (xid, credential) = (self.xid, self.credential.clone());
-        CallHeader { xid, program: PROGRAM, version: VERSION, procedure: PROC_COMPOUND, credential }
-            .encode(&mut writer);
-        let operations = u32::try_from(ops.len()).context("too many operations")?;
-        CompoundHeader { tag: Opaque::default(), minor_version: MINOR_VERSION, operations }.encode(&mut writer);
-        ops.iter().for_each(|op| op.encode(&mut writer));
-        let record = writer.finish().to_bytes();
+        let record = compound_record(self.xid, &self.credential, MINOR_VERSION, ops).to_bytes();
         self.socket.write_all(&[&marker(record.len()), &record[..]].concat())?;
         let mut head = [0; 4];
         self.socket.read_exact(&mut head).context("waiting for a reply")?;

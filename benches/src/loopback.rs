@@ -137,8 +137,8 @@ pub fn exchange(link: Option<(Duration, u64)>, request: usize, reply: usize, tim
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let mut address = listener.local_addr()?;
     // Use a private link, since other processes might still connect through a shared one.
-    let private = Link::to(&[address])?;
-    if let Some((delay, bytes_per_s)) = link {
+    let private = link.map(|_| Link::to(&[address])).transpose()?;
+    if let (Some(private), Some((delay, bytes_per_s))) = (&private, link) {
         private.shape_replies(delay, bytes_per_s);
         address = private.address;
     }

@@ -4,17 +4,14 @@ use std::{
     collections::BTreeMap,
     net::{Ipv4Addr, SocketAddr, TcpListener},
     process::Command,
-    time::{Duration, Instant},
 };
 
-use forebay_fixtures::{
-    HANG_TIMEOUT,
-    process::{Process, Serve as _},
-};
+use forebay_fixtures::process::{Process, Serve as _};
 use forebay_node::{
     admin::{Status, cluster::Members},
     client::{Session, SessionOptions},
 };
+use forebay_proto::nfs4::{self, Op, OpReply};
 
 const NFS: u16 = 20_490;
 const CONTROL: u16 = 20_510;
@@ -23,6 +20,14 @@ const ADMIN: u16 = 20_491;
 
 /// The join token.
 pub const TOKEN: &str = "a token that only the test knows";
+
+/// Asserts that a COMPOUND succeeds. A node may ask for a retry at any time, as when a busy machine causes an election.
+pub async fn done(session: &Session, ops: impl IntoIterator<Item = Op>) -> Vec<OpReply> {
+    let ops: Vec<_> = ops.into_iter().collect();
+    let replies = forebay_fixtures::retry(session, &[nfs4::Status::Delay], || ops.clone()).await;
+    assert!(replies.iter().all(|reply| reply.status() == nfs4::Status::Ok), "{replies:?}");
+    replies
+}
 
 pub struct Farm {
     pub home: tempfile::TempDir,
@@ -191,13 +196,8 @@ impl Farm {
         self.status(node)?.members
     }
 
-    /// Polls until `condition` is true, and fails after [`HANG_TIMEOUT`].
-    pub fn wait(&self, what: &str, mut condition: impl FnMut() -> bool) {
-        let begun = Instant::now();
-        while !condition() {
-            assert!(begun.elapsed() < HANG_TIMEOUT, "not within {HANG_TIMEOUT:?}: {what}");
-            std::thread::sleep(Duration::from_millis(30));
-        }
+    pub fn wait(&self, what: &str, condition: impl FnMut() -> bool) {
+        forebay_fixtures::wait_until(what, condition);
     }
 
     /// The indices of the running nodes.

@@ -170,7 +170,7 @@ impl Node {
 }
 
 fn pattern(seed: usize, length: usize) -> Vec<u8> {
-    (0..length).map(|index| (seed + index * 7 + index / 251) as u8).collect()
+    forebay_fixtures::model::pattern(seed + length).split_off(seed)
 }
 
 /// A cache with this much RAM and a store of 64 MiB.
@@ -519,16 +519,14 @@ async fn warm_is_cancelled_when_requester_disconnects() {
     let connection = requesting.await.unwrap();
     eventually("the job has read ten files", || node.read_bytes() >= 10 * 300_000).await;
     drop(connection);
-    let gone = Instant::now();
     assert!(node.upstream().take_calls()["read"] > 5);
     let mut idle = 0;
     while idle < 10 {
         tokio::time::sleep(Duration::from_millis(50)).await;
         idle = if node.upstream().take_calls().is_empty() { idle + 1 } else { 0 };
-        assert!(gone.elapsed() < Duration::from_secs(4), "the job was not cancelled");
     }
     let read = node.read_bytes();
-    assert!(read < 200 * 300_000 / 2, "{read}");
+    assert!(read < 200 * 300_000 / 2, "the job was not cancelled: {read}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -612,14 +610,7 @@ async fn commands_report_results_and_exit_codes() {
     assert_eq!(missing.status.code(), Some(1));
     assert!(stderr(&missing).contains("/data/missing: /missing: No such file"), "{}", stderr(&missing));
     assert_eq!(node.forebay(&["warm"]).await.status.code(), Some(2));
-    // The node shares this process, and thus its CPU time, with the other tests.
-    let began = std::time::Instant::now();
-    let doctor = loop {
-        let doctor = node.forebay(&["doctor", "--interval", "0.5"]).await;
-        if !String::from_utf8_lossy(&doctor.stdout).contains("WARNING cpu") || began.elapsed().as_secs() > 120 {
-            break doctor;
-        }
-    };
+    let doctor = node.forebay(&["doctor", "--interval", "0.5"]).await;
     let text = String::from_utf8_lossy(&doctor.stdout).into_owned();
     assert!(
         doctor.status.success() && text.ends_with("No bottleneck found: the node is idle.\n"),

@@ -64,8 +64,6 @@ fn connect(port: u16, change: impl FnOnce(&mut Nfs3Options)) -> Arc<Nfs3Source> 
     Nfs3Source::connect(options, Arc::new(SourceCounters::new("nfs3://x/data")))
 }
 
-/// The context of a client request by `uid`.
-/// Test data in which the bytes depend on their offset.
 async fn wait_until_up(source: &Nfs3Source) {
     eventually("the source is up", || source.health() == Health::Up).await;
 }

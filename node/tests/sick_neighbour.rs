@@ -11,14 +11,14 @@ use forebay_node::{
 };
 use forebay_proto::nfs4::{Attr, Status};
 
-use crate::common::{Lab, done, no_squash, ops::*, status};
+use crate::common::{Lab, apply, done, no_squash, ops::*, status};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[apply(in_virtual_time)]
 async fn calls_waiting_for_one_source_do_not_block_another_export() {
     let exports = vec![("/sick", no_squash()), ("/well", no_squash())];
-    let lab = Lab::new(exports).cached(CachedOptions::default());
+    let lab = Lab::new(exports).in_memory().cached(CachedOptions::default());
     for number in 0..100 {
-        std::fs::write(lab.path(&format!("file-{number}")), "x").unwrap();
+        lab.files().put(&format!("file-{number}"), "x");
     }
     let running = lab.start().await;
     // Use more slots than calls: a client whose slots are all blocked cannot send anything else.
@@ -43,7 +43,7 @@ async fn calls_waiting_for_one_source_do_not_block_another_export() {
         let name = format!("new-{number}");
         done(&session, at_then("well", [create("o", &name, BOTH)])).await;
     }
-    assert!(began.elapsed() < Duration::from_secs(3), "{:?}", began.elapsed());
+    assert!(began.elapsed() < Duration::from_millis(500), "{:?}", began.elapsed());
     sick.delay_us.store(0, Ordering::Relaxed);
     for call in waiting {
         assert_eq!(call.await.unwrap(), Status::Ok);

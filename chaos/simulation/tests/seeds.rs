@@ -26,12 +26,12 @@ fn survive(seeds: Range<u64>) {
 
 #[test]
 fn tolerated_faults_break_no_rule() {
-    survive(0..4);
+    survive(0..2);
 }
 
 #[test]
 fn tolerated_faults_break_no_rule_with_many_seeds() {
-    survive(4..100);
+    survive(2..100);
 }
 
 #[test]

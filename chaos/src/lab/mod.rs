@@ -27,7 +27,6 @@ pub mod tls;
 pub mod traffic_counter;
 
 use std::{
-    os::unix::process::CommandExt,
     path::Path,
     process::Command,
     sync::atomic::{AtomicU32, Ordering},
@@ -72,14 +71,7 @@ fn require(programs: &[(&str, &str)]) -> Result<()> {
 /// that spawned it exits.
 pub fn in_namespace(netns: &str, program: &Path) -> Command {
     let mut command = Command::new("ip");
-    command.args(["netns", "exec", netns]).arg(program).process_group(0);
-    // SAFETY: prctl is async-signal-safe and touches only the new process.
-    unsafe {
-        command.pre_exec(|| match libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) {
-            0 => Ok(()),
-            _ => Err(std::io::Error::last_os_error()),
-        });
-    }
+    forebay_fixtures::process::bind_to_thread(command.args(["netns", "exec", netns]).arg(program));
     command
 }
 

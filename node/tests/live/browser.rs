@@ -10,6 +10,8 @@ use std::{
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
 
+use crate::common::{HANG_TIMEOUT, wait_until};
+
 const MISSING: &str = "this test needs a browser: apt-get install chromium chromium-driver (`make test` does so)";
 /// The key of an element reference in WebDriver responses.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
@@ -46,11 +48,7 @@ impl Browser {
         let driver = command.spawn().unwrap_or_else(|error| panic!("chromedriver: {error}; {MISSING}"));
         let (profile, driver_at) = (tempfile::tempdir().unwrap(), format!("http://127.0.0.1:{port}"));
         let mut browser = Self { driver, session: String::new(), _profile: profile };
-        let begun = Instant::now();
-        while request(minreq::get(format!("{driver_at}/status"))).is_err() {
-            assert!(begun.elapsed() < Duration::from_secs(20), "chromedriver does not answer");
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        wait_until("chromedriver answers", || request(minreq::get(format!("{driver_at}/status"))).is_ok());
         let mut switches = vec![
             "--headless".to_owned(),
             "--disable-gpu".into(),
@@ -117,11 +115,7 @@ impl Browser {
     pub fn wait_for(&self, selector: &str, part: &str) {
         let begun = Instant::now();
         while !self.text(selector).contains(part) {
-            assert!(
-                begun.elapsed() < Duration::from_secs(20),
-                "{selector} has no {part:?}, but: {}",
-                self.text(selector)
-            );
+            assert!(begun.elapsed() < HANG_TIMEOUT, "{selector} has no {part:?}, but: {}", self.text(selector));
             std::thread::sleep(Duration::from_millis(100));
         }
     }

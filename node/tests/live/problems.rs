@@ -6,7 +6,7 @@ use std::{
     net::{SocketAddr, TcpListener, TcpStream},
     os::unix::fs::PermissionsExt as _,
     process::Command,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use forebay_chaos::lab::net::Net;
@@ -20,11 +20,7 @@ use crate::{
 /// Waits until the node's metric, its live view, `top`, `status` and `doctor` all show the problem `what`, whose
 /// description contains `cause`. Returns whether the commands have succeeded.
 fn appears(farm: &Farm, node: usize, what: &str, cause: &str) -> bool {
-    let started = Instant::now();
-    while !farm.metrics(node).contains(&format!("forebay_problems{{problem=\"{what}\"")) {
-        assert!(started.elapsed() < Duration::from_secs(10), "no {what}:\n{}", farm.log(node));
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    farm.wait(what, || farm.metrics(node).contains(&format!("forebay_problems{{problem=\"{what}\"")));
     let admin = farm.admin(node);
     farm.wait(what, || live(admin).troubles.iter().any(|it| it.finding.what == what));
     let [top, status, doctor] = [&["top", "--once"][..], &["status"], &["doctor", "--interval=0.5"]].map(|arguments| {

@@ -5,10 +5,13 @@ use std::{
     io::{Read as _, Write as _},
     os::fd::{AsRawFd as _, FromRawFd as _},
     process::{Child, Command},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
-use crate::farm::Farm;
+use crate::{
+    common::{HANG_TIMEOUT, wait_until},
+    farm::Farm,
+};
 
 /// Opens both ends of an 80 by 24 pseudo-terminal.
 fn terminal() -> (File, File) {
@@ -34,7 +37,7 @@ fn modes(terminal: &File) -> [libc::tcflag_t; 3] {
 fn read_until(screen: &mut File, seen: &mut String, part: &str) {
     let begun = Instant::now();
     while !seen.contains(part) {
-        assert!(begun.elapsed() < Duration::from_secs(20), "no {part:?} in {seen:?}");
+        assert!(begun.elapsed() < HANG_TIMEOUT, "no {part:?} in {seen:?}");
         let mut some = [0; 4096];
         let length = screen.read(&mut some).unwrap();
         seen.push_str(&String::from_utf8_lossy(&some[..length]));
@@ -42,14 +45,8 @@ fn read_until(screen: &mut File, seen: &mut String, part: &str) {
 }
 
 fn exited(top: &mut Child) -> bool {
-    let begun = Instant::now();
-    while begun.elapsed() < Duration::from_secs(10) {
-        if let Some(status) = top.try_wait().unwrap() {
-            return status.success();
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    panic!("`forebay top` did not exit");
+    wait_until("`forebay top` exits", || top.try_wait().unwrap().is_some());
+    top.wait().unwrap().success()
 }
 
 #[test]

@@ -7,11 +7,10 @@ use forebay_proto::nfs4::{Op, OpReply, Stateid, Status, callback::CallbackOp, op
 
 use crate::{
     common::{
-        done,
         holder::{Holder, OnRecall},
         ops, run_retrying, status,
     },
-    farm::Farm,
+    farm::{Farm, done},
 };
 
 /// Enough files that each node is the file owner of some.

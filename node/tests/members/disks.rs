@@ -12,8 +12,8 @@ use forebay_node::client::Session;
 use forebay_proto::nfs4::{LockType, OpReply, Stateid, Status, open, ops::lock::LockReply};
 
 use crate::{
-    common::{done, ops, status},
-    farm::Farm,
+    common::{ops, status},
+    farm::{Farm, done},
 };
 
 /// The number of concurrent lock requests, equal to the session's slot count.

@@ -4,8 +4,8 @@ use forebay_node::client::{Connection, Session, SessionOptions};
 use forebay_proto::nfs4::{Op, OpReply, Status, ops::sequence::SequenceArgs};
 
 use crate::{
-    common::{authority::Authority, done, ops},
-    farm::Farm,
+    common::{authority::Authority, ops},
+    farm::{Farm, done},
 };
 
 /// The number of encrypted connections that a node has accepted.

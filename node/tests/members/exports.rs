@@ -12,8 +12,8 @@ use forebay_node::client::Session;
 use forebay_proto::nfs4::{Attr, Attributes, FileHandle, LockType, Op, OpReply, Stateid, Status, acl::ACL, open};
 
 use crate::{
-    common::{done, ops, run, status},
-    farm::Farm,
+    common::{HANG_TIMEOUT, ops, retry_status, run, status},
+    farm::{Farm, done},
 };
 
 const DENY_WRITE: u32 = 2;
@@ -46,19 +46,6 @@ async fn root(session: &Session) -> (Vec<String>, u64) {
     let mut names: Vec<_> = entries.iter().map(|entry| String::from_utf8_lossy(&entry.name).into_owned()).collect();
     names.sort();
     (names, attributes.change.unwrap())
-}
-
-/// Retries while the server asks for a retry, as clients do.
-async fn retry_status(session: &Session, make_ops: impl Fn() -> Vec<Op>) -> Status {
-    let begun = Instant::now();
-    loop {
-        match status(session, make_ops()).await {
-            Status::Delay | Status::Grace if begun.elapsed() < Duration::from_secs(20) => {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-            status => return status,
-        }
-    }
 }
 
 async fn opened(session: &Session, directory: &str, access: u32, deny: u32) -> (FileHandle, Stateid) {
@@ -293,7 +280,7 @@ async fn only_one_of_two_conflicting_exports_is_added() {
         let read = || [ops::at("/tree/file"), vec![ops::read(Stateid::ANONYMOUS, 0, 100)]].concat();
         let begun = Instant::now();
         while retry_status(&session, read).await != Status::Ok {
-            assert!(begun.elapsed() < Duration::from_secs(5), "node {node}");
+            assert!(begun.elapsed() < HANG_TIMEOUT, "node {node}");
         }
     }
 }

@@ -13,11 +13,11 @@ use forebay_proto::{
 
 use crate::{
     common::{
-        credential, done,
+        HANG_TIMEOUT, credential,
         nfs3_client::{Client, dir_op},
         ops, run_retrying, status,
     },
-    farm::Farm,
+    farm::{Farm, done},
 };
 
 fn three_nodes(extra: &[String]) -> Farm {
@@ -88,12 +88,8 @@ async fn client_fails_over_with_its_opens_and_locks() {
     let opening = || ops::at_then("/tree", [ops::open("b", "file", open::ACCESS_BOTH, 0)]);
     let theirs = Stateid { seqid: 0, ..stateid(&run_retrying(&other, opening).await) };
     farm.kill(0);
-    let killed = Instant::now();
     let lock_ops = || file(ops::lock(theirs, "b", LockType::Write, 5, 1));
     let again = Session::resume(&options(&farm, 2, "a"), session.clientid, session.sequence + 1).await.unwrap();
-    println!("goes on after {:?}", killed.elapsed());
-    // Failover takes a node lease, plus an election if the node was the leader. `stall.rs` and the harness measure it.
-    assert!(killed.elapsed() < Duration::from_secs(15), "{:?}", killed.elapsed());
     let data = run_retrying(&again, || file(ops::read(Stateid { seqid: 0, ..opened }, 0, 100))).await;
     assert!(matches!(data.last(), Some(OpReply::Read(Ok(read))) if &read.data[..] == b"content"), "{data:?}");
     let written = run_retrying(&again, || file(ops::write(Stateid { seqid: 0, ..locked }, 0, &b"CONTENT"[..]))).await;
@@ -220,7 +216,7 @@ async fn nfs3_mutations_retransmitted_after_failover_return_original_result() {
     let again = Client::connect(farm.nfs(2), credential(0)).await;
     let began = Instant::now();
     while again.call::<GetAttr>(root.clone()).await.is_err() || change(&again, 700).await.contains(&Status3::Jukebox) {
-        assert!(began.elapsed() < Duration::from_secs(20));
+        assert!(began.elapsed() < HANG_TIMEOUT);
     }
     assert_eq!(change(&again, 700).await, [Status3::Ok; 3]);
     assert_eq!(change(&again, 900).await, failures);
@@ -292,8 +288,9 @@ async fn call_completing_after_failover_leaves_client_state_intact() {
 async fn locks_survive_repeated_migration() {
     let farm = three_nodes(&[]);
     let (mut session, opened, _) = holder(&farm, 0, "a").await;
-    let mut contenders = tokio::task::JoinSet::new();
+    let (mut contenders, migration) = (tokio::task::JoinSet::new(), tokio::sync::watch::Sender::new(false));
     for (node, owner) in [(0, "b"), (1, "c"), (2, "d")] {
+        let mut is_migrating = migration.subscribe();
         let other = farm.client(node, owner).await;
         let opening = || ops::at_then("/tree", [ops::open(owner, "file", open::ACCESS_BOTH, 0)]);
         let theirs = Stateid { seqid: 0, ..stateid(&run_retrying(&other, opening).await) };
@@ -301,6 +298,8 @@ async fn locks_survive_repeated_migration() {
             loop {
                 let lock = run_retrying(&other, || file(ops::lock(theirs, owner, LockType::Write, 5, 1))).await;
                 assert_eq!(lock.last().unwrap().status(), Status::Denied, "{owner} got a conflicting lock");
+                // Try without a pause only during a migration.
+                let _ = tokio::time::timeout(Duration::from_millis(100), is_migrating.wait_for(|it| *it)).await;
             }
         });
     }
@@ -317,9 +316,11 @@ async fn locks_survive_repeated_migration() {
                 _ => break,
             }
         }
+        migration.send_replace(true);
         session = Session::resume(&options(&farm, node, "a"), clientid, next).await.unwrap();
         let lock = || file(ops::lock(Stateid { seqid: 0, ..opened }, "a", LockType::Write, 20, 1));
         assert_eq!(run_retrying(&session, lock).await.last().unwrap().status(), Status::Ok, "at node {node}");
+        migration.send_replace(false);
     }
     let ended = contenders.try_join_next();
     assert!(ended.is_none(), "{ended:?}");
@@ -501,15 +502,9 @@ fn spot_notice_stops_node_during_bootstrap() {
     farm.start_with(0, &[format!("--imds={endpoint}")]);
     farm.wait("it waits", || farm.log(0).contains("found 1 of 3 nodes"));
     warned.store(true, std::sync::atomic::Ordering::Relaxed);
-    let begun = Instant::now();
-    let status = loop {
-        if let Some(status) = farm.nodes[0].as_mut().unwrap().exit_status().map(|status| status.code().unwrap_or(-1)) {
-            break status;
-        }
-        assert!(begun.elapsed() < Duration::from_secs(20), "{}", farm.log(0));
-        std::thread::sleep(Duration::from_millis(50));
-    };
-    assert_eq!(status, 0, "{}", farm.log(0));
+    let mut node = farm.nodes[0].take().unwrap();
+    farm.wait("it exits", || node.exit_status().is_some());
+    assert!(node.exit_status().unwrap().success(), "{}", farm.log(0));
 }
 
 /// A spot interruption notice has the same effect as SIGTERM.

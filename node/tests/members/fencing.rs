@@ -17,7 +17,7 @@ use forebay_proto::{
 use tokio::time::sleep;
 
 use crate::{
-    common::{credential, eventually, nfs3_client::Client, ops, run_retrying},
+    common::{HANG_TIMEOUT, credential, eventually, nfs3_client::Client, ops, run_retrying},
     farm::Farm,
 };
 
@@ -66,7 +66,7 @@ async fn write3(client: &Client, export: &str, file: &str, text: &str) -> bool {
 async fn write3_reconnecting(node: SocketAddr, export: &str, file: &str, text: String) {
     let began = Instant::now();
     while !write3(&Client::connect(node, credential(0)).await, export, file, &text).await {
-        assert!(began.elapsed() < Duration::from_secs(30), "the node keeps closing connections");
+        assert!(began.elapsed() < HANG_TIMEOUT, "the node keeps closing connections");
         sleep(Duration::from_millis(100)).await;
     }
 }

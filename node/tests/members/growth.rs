@@ -10,8 +10,8 @@ use forebay_meta::MetadataStore;
 use forebay_proto::nfs4::{Attr, Stateid, Status, open::ACCESS_READ};
 
 use crate::{
-    common::{done, ops, run_retrying, status},
-    farm::Farm,
+    common::{ops, run_retrying, status},
+    farm::{Farm, done},
 };
 
 fn metric(farm: &Farm, node: usize, name: &str) -> f64 {

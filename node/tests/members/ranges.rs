@@ -6,8 +6,8 @@ use forebay_node::client::{Session, SessionOptions};
 use forebay_proto::nfs4::{LockType, Op, OpReply, Stateid, open, ops::lock::LockReply};
 
 use crate::{
-    common::{done, ops, run, run_retrying},
-    farm::Farm,
+    common::{ops, run, run_retrying},
+    farm::{Farm, done},
 };
 
 fn three_nodes() -> Farm {
@@ -61,9 +61,17 @@ async fn lock_is_released_when_client_restarts_at_another_node() {
     assert!(got.is_ok_and(|replies| locked(&replies).is_some()), "the lock at the previous home node must be released");
 }
 
-/// One holder of a read lock tries to upgrade it while another unlocks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn denied_lock_upgrade_preserves_read_lock() {
+    upgrade_while_another_unlocks(40).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn denied_lock_upgrade_preserves_read_lock_with_many_rounds() {
+    upgrade_while_another_unlocks(150).await;
+}
+
+async fn upgrade_while_another_unlocks(rounds: u64) {
     let farm = three_nodes();
     std::fs::write(farm.home.path().join("tree/file"), "content").unwrap();
     let mut broken = Vec::new();
@@ -74,7 +82,7 @@ async fn denied_lock_upgrade_preserves_read_lock() {
         let (y, yo) = open_at(&farm, node, names[1]).await;
         let (z, zo) = open_at(&farm, other, names[2]).await;
         let (mut denied, mut granted) = (0, 0);
-        for round in 0..150_u64 {
+        for round in 0..rounds {
             let read = |stateid, who: &'static str| move || file(ops::lock(stateid, who, LockType::Read, 0, 10));
             let write = |stateid, who: &'static str| move || file(ops::lock(stateid, who, LockType::Write, 0, 10));
             let xl = locked(&run_retrying(&x, read(xo, "x")).await).expect("x should get a read lock");

@@ -25,7 +25,7 @@ use forebay_proto::{
 use tokio::sync::mpsc;
 
 use crate::{
-    common::{credential, ops, run_retrying},
+    common::{HANG_TIMEOUT, credential, ops, run_retrying},
     farm::Farm,
     members::layouts::{address, servers},
 };
@@ -142,7 +142,7 @@ async fn wait_for_ring_change(farm: &Farm, from: u64) -> Instant {
         if farm.members(0).is_some_and(|members| members.ring_epoch != from) {
             return Instant::now();
         }
-        assert!(begun.elapsed() < Duration::from_secs(30), "the ring did not change\n{}", farm.log(0));
+        assert!(begun.elapsed() < HANG_TIMEOUT, "the ring did not change\n{}", farm.log(0));
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -10,8 +10,8 @@ use forebay_node::client::{Session, SessionOptions};
 use forebay_proto::nfs4::{FileHandle, LockType, Op, OpReply, Stateid, Status, open, ops::create::CreateType};
 
 use crate::{
-    common::{done, ops, status},
-    farm::Farm,
+    common::{ops, retry_status, status},
+    farm::{Farm, done},
 };
 
 const RECOVERY_KEY: &str = "a recovery key that only the test knows, nobody else\n";
@@ -46,21 +46,6 @@ async fn handle(session: &Session, path: &str) -> FileHandle {
     let replies = done(session, [ops::at(path), vec![ops::getfh()]].concat()).await;
     let Some(OpReply::GetFh(Ok(result))) = replies.last() else { panic!("{replies:?}") };
     result.handle.clone()
-}
-
-async fn retry_status(session: &Session, what: &str, make_ops: impl Fn() -> Vec<Op>) -> Status {
-    let begun = Instant::now();
-    loop {
-        match status(session, make_ops()).await {
-            Status::Delay | Status::Grace if begun.elapsed() < Duration::from_secs(30) => {
-                tokio::time::sleep(Duration::from_millis(200)).await;
-            }
-            status => {
-                println!("{what}: {status:?} after {:?}", begun.elapsed());
-                return status;
-            }
-        }
-    }
 }
 
 fn restore(key: &Path, copy: &Path, to: &Path, seconds: u32) -> Output {
@@ -246,7 +231,7 @@ async fn restored_cluster_accepts_old_filehandles_and_reclaims() {
     done(&session, vec![ops::putfh(&inline), lock]).await;
     done(&session, vec![ops::reclaim_complete()]).await;
     let begun = Instant::now();
-    assert_eq!(retry_status(&other, "b opens", || open_it("b")).await, Status::Ok);
+    assert_eq!(retry_status(&other, || open_it("b")).await, Status::Ok);
     assert!(begun.elapsed() < Duration::from_secs(20), "grace ends with the last client");
     let b = stateid(&done(&other, open_it("b")).await);
     let taken = vec![ops::putfh(&inline), ops::lock(b, "q", LockType::Write, 5, 1)];
@@ -294,7 +279,7 @@ async fn grace_period_after_restore_expires() {
     let begun = Instant::now();
     assert_eq!(status(&other, opening()).await, Status::Grace);
     assert!(farm.status(0).unwrap().grace_clients_expected == 1);
-    assert_eq!(retry_status(&other, "b opens", opening).await, Status::Ok);
+    assert_eq!(retry_status(&other, opening).await, Status::Ok);
     assert!(begun.elapsed() < Duration::from_secs(15), "{:?}", begun.elapsed());
     let options = SessionOptions { reclaim_complete: false, ..SessionOptions::new(farm.nfs(0), "a", 0, 0) };
     let late = Session::open(&options).await.unwrap();

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use forebay_proto::nfs4::{LockType, Op, OpReply, Stateid, Status, open};
 
 use crate::{
-    common::{done, ops, run, status},
-    farm::Farm,
+    common::{ops, retry_status, run, status},
+    farm::{Farm, done},
 };
 
 /// `OPEN4_SHARE_DENY_READ` and `_WRITE`.
@@ -26,19 +26,6 @@ fn opened(replies: &[OpReply]) -> Stateid {
         _ => None,
     });
     opened.expect("no successful OPEN")
-}
-
-/// Retries while the server asks for a retry, as clients do.
-async fn retry_status(session: &forebay_node::client::Session, make_ops: impl Fn() -> Vec<Op>) -> Status {
-    let begun = Instant::now();
-    loop {
-        match status(session, make_ops()).await {
-            Status::Delay | Status::Grace if begun.elapsed() < Duration::from_secs(20) => {
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
-            status => return status,
-        }
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -11,11 +11,10 @@ use futures_util::future::join_all;
 
 use crate::{
     common::{
-        done,
         holder::{DIRTY_DATA, Holder, OnRecall},
         ops, run_retrying,
     },
-    farm::Farm,
+    farm::{Farm, done},
     members::delegations::{options, three_nodes},
 };
 

@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use forebay_fixtures::{apply, virtual_time::pace};
 use forebay_node::source::{
     nfs3::Nfs3Source,
     remote::{LookupOptions, LookupTarget, RemoteSource},
@@ -70,8 +71,9 @@ async fn acl_support_is_detected_despite_slow_and_lost_replies() {
     assert_eq!((slow, lost, ignored, absent), (true, true, false, false));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(in_virtual_time)]
 async fn unanswered_umnt_does_not_hold_up_the_mount() {
+    tokio::spawn(pace());
     let (_server, source) = start(60, |knobs| delay::<Umnt>(knobs, 3600)).await;
     tokio::time::timeout(Duration::from_secs(4), wait_until_mounted(&source, "UMNT")).await.unwrap();
 }

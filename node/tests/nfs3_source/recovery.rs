@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use forebay_fixtures::{apply, virtual_time::pace};
 use forebay_node::source::{
     NewObject, SetAttributes, SourceError,
     counters::Kind,
@@ -128,8 +129,9 @@ async fn pieces_with_different_write_verifiers_are_rewritten_as_stable() {
     assert_eq!((written.count, written.stable), (16 << 10, true));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(in_virtual_time)]
 async fn jukebox_replies_are_retried() {
+    tokio::spawn(pace());
     let bench = Bench::new().await;
     bench.server.tree.lock().put("file", b"data");
     let (source, by, root) = (&bench.source, user(0), bench.root().await);
@@ -154,8 +156,9 @@ async fn jukebox_replies_are_retried() {
     assert!(begun.elapsed() > Duration::from_secs(4), "{:?}", begun.elapsed());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(in_virtual_time)]
 async fn stalled_source_times_out_then_fails_fast_and_recovers() {
+    tokio::spawn(pace());
     let bench = Bench::with(|_| (), |options| options.call_timeout = Duration::from_secs(2)).await;
     let (source, by, root) = (bench.source.clone(), user(0), bench.root().await);
     bench.server.stall(true);
@@ -191,8 +194,9 @@ async fn stalled_source_times_out_then_fails_fast_and_recovers() {
     assert!(!source.counters().snapshot().kinds.is_empty());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(in_virtual_time)]
 async fn source_down_at_startup_is_connected_later() {
+    tokio::spawn(pace());
     // An unused port.
     let address = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let source = connect(address.port(), |options| options.mount_port = None);
@@ -251,8 +255,9 @@ async fn mount_list_has_an_entry_only_after_a_stale_root() {
 }
 
 /// The server loses a reply, and goes on answering others on the same connection.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(in_virtual_time)]
 async fn mutation_is_retransmitted_if_reply_is_lost_on_live_connection() {
+    tokio::spawn(pace());
     let timeout = Duration::from_millis(300);
     let bench = Bench::with(|_| (), |options| (options.call_timeout, options.connections) = (timeout, 1)).await;
     bench.server.tree.lock().put("file", b"");
@@ -263,12 +268,14 @@ async fn mutation_is_retransmitted_if_reply_is_lost_on_live_connection() {
         async move { source.remove(&by, &root, b"file").await }
     });
     while !removing.is_finished() {
-        let begun = Instant::now();
-        match source.lookup_attributes(&by, &LookupTarget::Object(root), LookupOptions::default()).await {
-            // A stall can outlast the short call timeout.
-            Err(SourceError::Unavailable) if begun.elapsed() >= timeout => {}
-            result => assert!(result.unwrap().object.is_ok()),
-        }
+        assert!(
+            source
+                .lookup_attributes(&by, &LookupTarget::Object(root), LookupOptions::default())
+                .await
+                .unwrap()
+                .object
+                .is_ok()
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     removing.await.unwrap().unwrap();

@@ -10,7 +10,7 @@ use forebay_node::source::{
 };
 
 use crate::{
-    common::{Lab, eventually},
+    common::{HANG_TIMEOUT, Lab, eventually},
     nfs4_source::{Bench, user},
 };
 
@@ -92,7 +92,7 @@ async fn pinned_open_file_stays_readable_after_removal() {
     // The file stays open at the source briefly, in case it is opened again.
     let begun = std::time::Instant::now();
     while bench.source.read(&by, &retained, 0, 10).await.is_ok() {
-        assert!(begun.elapsed() < Duration::from_secs(20), "the file was never closed");
+        assert!(begun.elapsed() < HANG_TIMEOUT, "the file was never closed");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }

@@ -15,6 +15,9 @@ use crate::{
     nfs4_source::{Bench, CALL_TIMEOUT, connect, user, wait_until_up},
 };
 
+/// A call that waits for this timeout makes its test hang.
+const NEVER: Duration = Duration::from_secs(3_600);
+
 /// Each mutation loses its reply with the connection, and must succeed and take effect once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mutation_with_lost_reply_succeeds_exactly_once() {
@@ -148,11 +151,9 @@ async fn source_down_at_startup_is_connected_later() {
     let running = lab.start().await;
     let proxy = crate::nfs4_source::proxy::Proxy::start(running.address);
     proxy.refuse(true);
-    let source = connect(&proxy, |_| ());
+    let source = connect(&proxy, |options| options.call_timeout = NEVER);
     assert_eq!(source.health(), Health::Down);
-    let begun = Instant::now();
     assert_eq!(source.root(&user(0)).await.unwrap_err(), SourceError::Unavailable);
-    assert!(begun.elapsed() < CALL_TIMEOUT, "{:?}", begun.elapsed());
     proxy.refuse(false);
     wait_until_up(&source).await;
     source.root(&user(0)).await.unwrap();
@@ -268,7 +269,8 @@ async fn reads_are_spread_over_throttled_connections() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mutations_wait_out_source_outage() {
-    let mut bench = Bench::with(Lab::default().grace(Duration::from_millis(200)), |_| ()).await;
+    let mut bench =
+        Bench::with(Lab::default().grace(Duration::from_millis(200)), |options| options.call_timeout = NEVER).await;
     let (root, by) = (bench.root().await, user(0));
     bench.proxy.refuse(true);
     bench.proxy.cut();
@@ -284,12 +286,10 @@ async fn mutations_wait_out_source_outage() {
         .collect();
     eventually("it is known to be down", || bench.source.health() == Health::Down).await;
     let target = LookupTarget::Object(root);
-    let begun = Instant::now();
     assert_eq!(
         bench.source.lookup_attributes(&by, &target, LookupOptions::default()).await.unwrap_err(),
         SourceError::Unavailable
     );
-    assert!(begun.elapsed() < CALL_TIMEOUT, "{:?}", begun.elapsed());
     assert!(creates.iter().all(|task| !task.is_finished()));
     let running = bench.lab.start().await;
     bench.proxy.set_target(running.address);
@@ -351,17 +351,9 @@ async fn waiting_mutations_do_not_block_session_recovery() {
     }
     tokio::time::sleep(Duration::from_millis(500)).await;
     bench.restart().await;
-    let began = Instant::now();
-    let mut done = 0;
-    while began.elapsed() < Duration::from_secs(60) {
-        done = waiting.iter().filter(|task| task.is_finished()).count();
-        if done == count {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
+    for task in waiting {
+        assert_eq!(task.await.unwrap().unwrap_err(), SourceError::Errno(libc::ENOENT));
     }
-    println!("{count}: {done} done after {:?}, {:?}", began.elapsed(), bench.source.health());
-    assert_eq!(done, count);
 }
 
 /// Behind a load balancer or a name with several addresses, additional connections may reach a server that does not
@@ -391,7 +383,6 @@ async fn connections_that_reach_another_server_are_harmless() {
         }
     }
     let made = source.counters().snapshot().kind(Kind::Session).calls - sessions;
-    println!("{lookups_sent} answers, {made} calls about sessions");
     assert!(lookups_sent > 500 && made < 40, "{lookups_sent} answers, {made} calls about sessions");
 }
 

@@ -151,7 +151,8 @@ pub struct Metrics {
 
 impl Metrics {
     pub fn new() -> Self {
-        let recorder = PrometheusBuilder::new().build_recorder();
+        // It calibrates its clock by spinning, which in virtual time would put `std::time` ahead of the timers.
+        let recorder = std::thread::spawn(|| PrometheusBuilder::new().build_recorder()).join().unwrap();
         let metrics = metrics::with_local_recorder(&recorder, || Arc::new(PeerMetrics::default()));
         Self { recorder, inner: metrics }
     }
@@ -225,19 +226,17 @@ pub struct Client {
 }
 
 pub fn connect(identity: PeerIdentity, address: SocketAddr, options: PeerOptions) -> Client {
+    // The first probe loads kernel modules, which in an emulator can outlast the timeout of a handshake.
+    forebay_ktls::is_available();
     let metrics = Metrics::new();
     let new = || Peer::new(identity, SERVER, address, options, metrics.inner.clone());
     let peer = metrics::with_local_recorder(&metrics.recorder, new);
     Client { peer, metrics }
 }
 
+/// A stall of the machine does not count as a dead peer.
 pub fn one_connection() -> PeerOptions {
-    PeerOptions { connections: 1, ..PeerOptions::default() }
-}
-
-/// As [`one_connection`], where a stall of the machine does not count as a dead peer.
-pub fn lasting_connection() -> PeerOptions {
-    PeerOptions { dead_after: TIMEOUT, ..one_connection() }
+    PeerOptions { connections: 1, dead_after: TIMEOUT, ..PeerOptions::default() }
 }
 
 pub fn with_pauses(pauses: (Duration, Duration)) -> PeerOptions {
@@ -248,7 +247,7 @@ pub fn with_pauses(pauses: (Duration, Duration)) -> PeerOptions {
 pub async fn pair(provider: Arc<Provider>, options: PeerServerOptions) -> (Node, Client) {
     let cluster = Cluster::new();
     let node = Node::start(cluster.node(SERVER), provider, options).await;
-    let client = connect(cluster.node(CLIENT), node.address, lasting_connection());
+    let client = connect(cluster.node(CLIENT), node.address, one_connection());
     (node, client)
 }
 

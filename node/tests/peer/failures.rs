@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use forebay_fixtures::eventually;
+use forebay_fixtures::{apply, eventually, in_virtual_time, virtual_time::pace};
 use forebay_node::peer::{Fetched, PeerError, PeerOptions, PeerServerOptions, Provided};
 use forebay_proto::cluster::frame::{Data, PayloadLength, PeerOp, ReplyBody, Request, frame};
 use futures_util::future::join_all;
@@ -13,11 +13,12 @@ use crate::common::{
     whole,
 };
 
-/// The bound for events that must be detected immediately, with a margin for a busy machine.
-const DETECTION_DEADLINE: Duration = Duration::from_secs(2);
+/// The bound for events that must be detected immediately.
+const DETECTION_DEADLINE: Duration = Duration::from_millis(100);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(in_virtual_time)]
 async fn killed_node_is_detected_immediately_and_reconnected() {
+    tokio::spawn(pace());
     let cluster = Cluster::new();
     let waiting = Provider::new(|_, _| std::future::pending::<Provided>());
     let node = Node::start(cluster.node(SERVER), waiting.clone(), PeerServerOptions::default()).await;
@@ -99,8 +100,9 @@ async fn partial_chunk_is_discarded() {
     client.peer.close().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(in_virtual_time)]
 async fn node_that_ignores_pings_is_disconnected() {
+    tokio::spawn(pace());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (ping_after, dead_after) = (Duration::from_millis(200), Duration::from_millis(400));
     let options = PeerOptions { ping_after, dead_after, ..one_connection() };
@@ -118,13 +120,14 @@ async fn node_that_ignores_pings_is_disconnected() {
     let (result, ()) = tokio::join!(client.peer.fetch(EPOCH, whole(0), TIMEOUT), silent);
     println!("given up after {:?}", began.elapsed());
     assert_eq!(result, Err(PeerError::Lost));
-    assert!(began.elapsed() >= ping_after + dead_after && began.elapsed() < DETECTION_DEADLINE * 2);
+    assert!((ping_after + dead_after..2 * (ping_after + dead_after)).contains(&began.elapsed()));
     assert_eq!(client.metrics.refused("stalled"), 1.0);
     client.peer.close().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(in_virtual_time)]
 async fn slow_source_does_not_mark_peer_dead() {
+    tokio::spawn(pace());
     let slow = Provider::new(|_, _| async {
         tokio::time::sleep(Duration::from_secs(3)).await;
         Provided::Miss
@@ -141,8 +144,9 @@ async fn slow_source_does_not_mark_peer_dead() {
     node.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(in_virtual_time)]
 async fn unreachable_node_fails_fast() {
+    tokio::spawn(pace());
     let address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let client = connect(Cluster::new().node(CLIENT), address, PeerOptions::default());
     let began = Instant::now();

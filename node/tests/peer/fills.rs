@@ -6,6 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use forebay_fixtures::{apply, in_virtual_time, virtual_time::pace};
 use forebay_node::peer::{Caller, ChunkProvider, Fetched, FillNotifier, PeerError, PeerServerOptions, Provided};
 use forebay_proto::{
     cluster::{
@@ -18,8 +19,7 @@ use futures_util::future::BoxFuture;
 use tokio::{net::TcpListener, sync::Notify};
 
 use crate::common::{
-    CLIENT, EPOCH, Node, Raw, SERVER, TIMEOUT, connect, content, data, hello, lasting_connection, one_connection, open,
-    whole,
+    CLIENT, EPOCH, Node, Raw, SERVER, TIMEOUT, connect, content, data, hello, one_connection, open, whole,
 };
 
 const FILL_TIMEOUT: Duration = Duration::from_millis(400);
@@ -44,10 +44,11 @@ async fn reply_with_data(raw: &mut Raw, id: u64, fetch: &Fetch) {
     raw.send(&content(fetch)).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(in_virtual_time)]
 async fn coming_reply_extends_deadline_and_silence_times_out() {
+    tokio::spawn(pace());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let client = connect(open(CLIENT), listener.local_addr().unwrap(), lasting_connection());
+    let client = connect(open(CLIENT), listener.local_addr().unwrap(), one_connection());
     let owner = async {
         let mut raw = Raw::accepted(&listener).await;
         let (id, op) = next(&mut raw).await;

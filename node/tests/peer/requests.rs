@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use forebay_fixtures::eventually;
+use forebay_fixtures::{apply, eventually, in_virtual_time, virtual_time::pace};
 use forebay_node::peer::{Fetched, PeerError, PeerServerOptions, Provided};
 use forebay_proto::cluster::{
     RingEpoch,
@@ -189,8 +189,9 @@ impl Drop for Alive {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(in_virtual_time)]
 async fn cancellation_stops_request_at_serving_node() {
+    tokio::spawn(pace());
     let alive = Arc::new(AtomicUsize::new(0));
     let provider = {
         let alive = alive.clone();
@@ -223,15 +224,16 @@ async fn cancellation_stops_request_at_serving_node() {
     let began = Instant::now();
     let late = join_all((0..200).map(|_| client.peer.fetch(EPOCH, fetch(0, 0, 1), Duration::from_millis(200)))).await;
     assert!(late.iter().all(|result| *result == Err(PeerError::Deadline)), "{late:?}");
-    assert!(began.elapsed() < Duration::from_secs(5));
+    assert!(began.elapsed() < Duration::from_millis(300));
     eventually("no request is running", || alive.load(Ordering::SeqCst) == 0).await;
     let after = join_all((1..200).map(|chunk| client.peer.fetch(EPOCH, fetch(chunk, 0, 1), TIMEOUT))).await;
     assert!(after.iter().all(|result| matches!(result, Ok(Fetched::Data { .. }))));
     node.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(in_virtual_time)]
 async fn hedge_delay_follows_peer_latency() {
+    tokio::spawn(pace());
     const SLOW: Duration = Duration::from_millis(40);
     let provider = Provider::new(|_, fetch| async move {
         if fetch.chunk == 1 {

@@ -38,11 +38,12 @@ async fn ram_only_chunks_never_reach_the_device() {
 
 #[tokio::test]
 async fn ram_usage_stays_within_its_limit() {
+    let data = content(0, 1 << 20);
     for ram_bytes in [0, 1, 5000, 1 << 20, 3 << 20, 300 << 20] {
         let cache = Cache::open(CacheOptions::ram(ram_bytes)).unwrap();
         for index in 0..600 {
             let length = (index as usize * 7919) % (1 << 20);
-            cache.insert(key(1, index), content(0, length), Placement::default()).await.unwrap();
+            cache.insert(key(1, index), data[..length].to_vec().into(), Placement::default()).await.unwrap();
             let stats = cache.stats().ram;
             assert!(stats.bytes <= ram_bytes, "{} of {ram_bytes}", stats.bytes);
         }

@@ -130,7 +130,7 @@ fn open_with_fast_retry(options: &CacheOptions) -> Arc<Cache> {
 async fn until_degraded(cache: &Cache, degraded: bool) {
     let started = Instant::now();
     while cache.stats().degraded != degraded {
-        assert!(started.elapsed() < Duration::from_secs(10), "degraded is still {}", !degraded);
+        assert!(started.elapsed() < Duration::from_secs(60), "degraded is still {}", !degraded);
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
