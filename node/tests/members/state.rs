@@ -155,8 +155,8 @@ async fn without_quorum_reads_continue_and_mutations_wait() {
     assert_eq!(retry_status(&session, || write(b"CONTENT")).await, Status::Ok);
     assert_eq!(std::fs::read_to_string(farm.home.path().join("tree/file")).unwrap(), "CONTENT");
     let other = farm.client(2, "b").await;
-    let read = || ops::at_then("/tree/file", [ops::read(Stateid::ANONYMOUS, 0, 100)]);
-    assert_eq!(&value!(crate::common::run_retrying(&other, read).await, Read).data[..], b"CONTENT");
+    let read = ops::at_then("/tree/file", [ops::read(Stateid::ANONYMOUS, 0, 100)]);
+    assert_eq!(&value!(done(&other, read).await, Read).data[..], b"CONTENT");
 }
 
 /// A filehandle from one node is valid at every other node immediately.

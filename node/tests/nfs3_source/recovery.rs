@@ -268,14 +268,8 @@ async fn mutation_is_retransmitted_if_reply_is_lost_on_live_connection() {
         async move { source.remove(&by, &root, b"file").await }
     });
     while !removing.is_finished() {
-        assert!(
-            source
-                .lookup_attributes(&by, &LookupTarget::Object(root), LookupOptions::default())
-                .await
-                .unwrap()
-                .object
-                .is_ok()
-        );
+        let found = source.lookup_attributes(&by, &LookupTarget::Object(root), LookupOptions::default()).await;
+        assert!(found.unwrap().object.is_ok());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     removing.await.unwrap().unwrap();

@@ -27,7 +27,7 @@ use crate::{
 pub static SPAWNING: Mutex<()> = Mutex::new(());
 
 /// Opens a store that was open before, once no child process can hold its lock.
-pub fn reopen(options: CacheOptions) -> Arc<Cache> {
+fn reopen(options: CacheOptions) -> Arc<Cache> {
     drop(SPAWNING.lock());
     Cache::open(options).unwrap()
 }

@@ -8,7 +8,7 @@ use std::{
 
 use super::{
     content, durable,
-    files::{SPAWNING, at, reopen},
+    files::{SPAWNING, at},
     key,
 };
 use crate::Cache;
@@ -23,7 +23,7 @@ fn length_of(index: u32) -> usize {
 #[tokio::test]
 async fn child_that_writes_until_it_is_killed() {
     let Some(directory) = std::env::var_os(DIRECTORY) else { return };
-    let cache = reopen(at(directory.as_ref(), 64 << 20));
+    let cache = Cache::open(at(directory.as_ref(), 64 << 20)).unwrap();
     for index in 0.. {
         let bytes = content(u64::from(index), length_of(index));
         cache.insert(key(1, index), bytes, durable()).await.unwrap();
