@@ -148,7 +148,10 @@ async fn exports_are_added_changed_and_removed_without_disturbing_readers() {
     change(&farm, 2, &["set", "/new", "slots=8", "connections=2", "timeout=5s", "budget=elastic", "policy=strict"]);
     for _ in 0..20 {
         assert_eq!(retry_status(&c, write).await, Status::Ok);
-        assert_eq!(retry_status(&a, read).await, Status::Ok);
+        // Each client calls in each round, which renews its lease however slow the writes are.
+        for session in [&a, &b] {
+            assert_eq!(retry_status(session, read).await, Status::Ok);
+        }
     }
     let listed = change(&farm, 0, &["list"]);
     assert!(listed.contains("no_root_squash,slots=8,connections=2"), "{listed}");

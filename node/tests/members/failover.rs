@@ -125,12 +125,13 @@ async fn mutations_retransmitted_after_failover_return_original_result() {
     for change in changes() {
         assert_eq!(run_retrying(&session, || change.clone()).await.last().unwrap().status(), Status::Ok, "{change:?}");
     }
+    // At once, because the node forgets a mutation a few seconds after its reply.
+    farm.kill(0);
     // For clients of other nodes, the same mutations fail as already done.
     let other = farm.client(1, "b").await;
     for (change, expected) in changes().into_iter().zip([Status::NoEnt, Status::NoEnt, Status::Exist, Status::Exist]) {
         assert_eq!(run_retrying(&other, || change.clone()).await.last().unwrap().status(), expected, "{change:?}");
     }
-    farm.kill(0);
     let again = Session::resume(&options(&farm, 2, "a"), session.clientid, session.sequence + 1).await.unwrap();
     for change in changes() {
         let replies = run_retrying(&again, || change.clone()).await;
