@@ -155,7 +155,10 @@ impl Scenario {
         let is_one_of = |names: &[&str]| names.contains(&self.name);
         match invariant {
             "one address holder" => plan.floating,
-            "layouts recalled" => plan.has_layouts() && is_one_of(&["spot-drain", "spot-short", "scale", "failover"]),
+            // A client that uses TLS gets no layouts.
+            "layouts recalled" => {
+                plan.has_layouts() && !plan.encrypted && is_one_of(&["spot-drain", "spot-short", "scale", "failover"])
+            }
             // These scenarios restart no node.
             "no growth" => {
                 plan.seconds >= 300 && is_one_of(&["slow-peer", "source-restart", "source-stall", "disk-full"])
