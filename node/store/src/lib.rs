@@ -1,6 +1,6 @@
 //! The chunk cache: a RAM tier over a log-structured store on NVMe.
 //!
-//! Chunks are opaque bytes here. A failure of the device causes cache misses, never a failed read or insertion.
+//! Chunks are opaque bytes here. A device that fails or hangs causes cache misses, never a failed read or insertion.
 //!
 //! Invariants:
 //!
@@ -190,14 +190,17 @@ impl Cache {
         match store.in_memory(key) {
             Ok(found) => found.map(|bytes| (bytes, Tier::Ram)),
             Err(store::OnDevice) => {
-                let permit = Arc::clone(&self.reads).acquire_owned().await.ok()?;
-                let key = *key;
-                // A join error means that the runtime is shutting down or the read panicked. Both count as a miss.
-                let read = move || {
-                    let _permit = permit;
-                    store.read(&key)
+                let (reader, key) = (Arc::clone(&store), *key);
+                let read = async {
+                    let permit = Arc::clone(&self.reads).acquire_owned().await.ok()?;
+                    let read = move || {
+                        let _permit = permit;
+                        reader.read(&key)
+                    };
+                    // A join error means that the runtime is shutting down or the read panicked. Both count as a miss.
+                    tokio::task::spawn_blocking(read).await.ok()?
                 };
-                tokio::task::spawn_blocking(read).await.ok().flatten()
+                store.unless_stalled(read).await?
             }
         }
     }
@@ -384,12 +387,11 @@ impl Cache {
     /// Writes the queued chunks, seals the log so that the next start is fast, and stops the writer thread. Chunks
     /// inserted afterwards stay in RAM only.
     pub async fn close(&self) {
-        if let Some(store) = &self.store {
-            store.stop();
-        }
+        let Some(store) = &self.store else { return };
+        store.stop();
         let writer = self.writer.lock().take();
         if let Some(writer) = writer {
-            tokio::task::spawn_blocking(move || writer.join()).await.ok();
+            store.unless_stalled(async { tokio::task::spawn_blocking(move || writer.join()).await }).await;
         }
     }
 }
@@ -397,10 +399,9 @@ impl Cache {
 impl Drop for Cache {
     fn drop(&mut self) {
         // Join the writer, so that the store's file lock is released by the time the cache is gone.
-        if let Some(store) = &self.store {
-            store.stop();
-        }
-        if let Some(writer) = self.writer.lock().take() {
+        let Some(store) = &self.store else { return };
+        store.stop();
+        if let Some(writer) = self.writer.lock().take().filter(|_| !store.is_stalled()) {
             writer.join().ok();
         }
     }

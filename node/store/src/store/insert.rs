@@ -44,7 +44,7 @@ impl Store {
             let mut core = self.core.lock();
             let evicted = self.ram.insert(key, bytes.clone(), placement.expires);
             let fits = core.medium.as_ref().is_some_and(|medium| log::fits(&medium.superblock, blocks));
-            if core.health != Health::Healthy || !fits {
+            if core.health != Health::Healthy || !fits || self.is_stalled() {
                 drop(core);
                 self.metrics.evicted_ram.increment(self.ram.finish_eviction(evicted));
                 return Ok(());
@@ -54,7 +54,7 @@ impl Store {
             self.metrics.evicted_ram.increment(self.ram.finish_eviction(evicted));
             (InsertGuard { store: self, key, ticket }, pinned)
         };
-        let permit = self.reserve(blocks).await;
+        let Some(permit) = self.reserve(blocks).await else { return pinned };
         let mut core = self.core.lock();
         if core.health == Health::Healthy && core.has_ticket(&key, guard.ticket) {
             core.queue.push_back(Job::Write { key, ticket: guard.ticket, space: permit });
@@ -101,8 +101,9 @@ impl Store {
         let permit = self.reserve(2).await;
         let (done, synced) = oneshot::channel();
         self.replace_with_tombstone(key, bytes, placement, permit, done);
-        // An error means that the store has failed. It is then reopened empty, so the old content is gone too.
-        synced.await.ok();
+        // An error means that the store has failed. It is then reopened empty, so the old content is gone too. A
+        // stalled store writes the tombstone when the device returns.
+        self.unless_stalled(synced).await;
     }
 
     /// Replaces the chunk in RAM and returns `true` if no tombstone is needed, or none can be written.
@@ -122,7 +123,7 @@ impl Store {
         key: ChunkKey,
         bytes: Bytes,
         placement: Placement,
-        permit: OwnedSemaphorePermit,
+        permit: Option<OwnedSemaphorePermit>,
         done: oneshot::Sender<()>,
     ) {
         let mut core = self.core.lock();
@@ -130,7 +131,7 @@ impl Store {
         self.remove_key(&mut core, &key);
         if core.health == Health::Healthy {
             let record = control(RecordKind::Tombstone, key);
-            core.queue.push_back(Job::Control { record, space: Some(permit), done: Some(done), unsynced: 0 });
+            core.queue.push_back(Job::Control { record, space: permit, done: Some(done), unsynced: 0 });
         }
         self.wake(core);
         self.metrics.evicted_ram.increment(self.ram.finish_eviction(evicted));
@@ -156,7 +157,7 @@ impl Store {
         if needed && core.health == Health::Healthy {
             core.queue.push_back(Job::Control {
                 record: control(RecordKind::Tombstone, *key),
-                space: Some(permit),
+                space: permit,
                 done: None,
                 unsynced: 1,
             });
@@ -182,7 +183,7 @@ impl Store {
         core.partly_pinned.remove(&file);
         if (!keys.is_empty() || pinned || core.unsynced > 0) && core.health == Health::Healthy {
             let record = control(RecordKind::FileTombstone, ChunkKey { file, version: 0, index: 0 });
-            core.queue.push_back(Job::Control { record, space: Some(permit), done: None, unsynced: 1 });
+            core.queue.push_back(Job::Control { record, space: permit, done: None, unsynced: 1 });
             core.unsynced += 1;
         }
         self.wake(core);
@@ -238,7 +239,7 @@ impl Store {
         if !is_recorded && core.health == Health::Healthy {
             let kind = if pinned { RecordKind::Pin } else { RecordKind::Unpin };
             let record = control(kind, ChunkKey { file, version: 0, index: 0 });
-            core.queue.push_back(Job::Control { record, space: Some(permit), done: None, unsynced: 0 });
+            core.queue.push_back(Job::Control { record, space: permit, done: None, unsynced: 0 });
         }
         self.wake(core);
         Ok(())

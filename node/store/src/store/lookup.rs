@@ -27,6 +27,9 @@ pub struct OnDevice;
 impl Store {
     fn look_up(&self, key: &ChunkKey) -> Lookup {
         let mut core = self.core.lock();
+        if core.has_timed_out {
+            return Lookup::Missing;
+        }
         let now = (self.limits.clock)();
         if let Some(pending) = core.pending.get(key) {
             let expired = pending.placement.expires.is_some_and(|at| at <= now);
@@ -72,7 +75,7 @@ impl Store {
                     tracing::debug!(%error, "cannot read a chunk from the NVMe store");
                     return None;
                 }
-                _ if !(same_block && same_medium) => {}
+                _ if !(same_block && same_medium) || core.has_timed_out => {}
                 Err(ReadError::Corrupt) => {
                     self.drop_corrupt(&mut core, key);
                     self.wake(core);

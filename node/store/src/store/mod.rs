@@ -3,6 +3,7 @@
 //! * [`insert`] inserts and removes chunks, and [`lookup`] reads them.
 //! * [`layout`] defines the on-disk format, which [`medium`] reads and verifies on a [`device`].
 //! * [`writer`] appends to the [`log`]; [`reclaim`] and [`quota`] evict.
+//! * [`watchdog`] ends the waits for a device that hangs.
 //! * [`recovery`] rebuilds the index at startup.
 //!
 //! One lock protects [`Core`], and is never held across I/O or an await. These invariants hold under it:
@@ -27,6 +28,7 @@ pub use lookup::OnDevice;
 use medium::Medium;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use watchdog::{FAIL_AFTER, STALL_AFTER, Watchdog};
 
 use super::{
     key::{ChunkKey, Placement},
@@ -46,6 +48,7 @@ pub mod open;
 mod quota;
 mod reclaim;
 mod recovery;
+pub(crate) mod watchdog;
 pub mod writer;
 
 /// The percentage of the store that may be pinned. With more, reclamation would free too little space.
@@ -114,6 +117,8 @@ struct Core {
     unsynced: usize,
     tickets: u64,
     health: Health,
+    /// The store has missed removals, and the writer must abandon it when the device lets it.
+    has_timed_out: bool,
 }
 
 impl Core {
@@ -168,6 +173,7 @@ pub struct Store {
     limits: Limits,
     /// Current quotas in bytes, by export.
     quotas: Mutex<HashMap<u64, u64>>,
+    pub(crate) watchdog: Arc<Watchdog>,
     ram: Arc<Ram>,
     metrics: Arc<CacheMetrics>,
 }
@@ -184,17 +190,33 @@ impl Store {
         core.medium.as_ref().map_or(0, |medium| log::pin_limit(&medium.superblock))
     }
 
-    /// Reserves `blocks` blocks in the write queue, waiting if it is full.
-    async fn reserve(&self, blocks: u32) -> OwnedSemaphorePermit {
+    /// Reserves `blocks` blocks in the write queue, waiting if it is full. `None`: the store is stalled.
+    async fn reserve(&self, blocks: u32) -> Option<OwnedSemaphorePermit> {
         let blocks = blocks.min(self.queue_blocks);
         if let Ok(permit) = Arc::clone(&self.queue_space).try_acquire_many_owned(blocks) {
-            return permit;
+            return Some(permit);
         }
         let started = Instant::now();
-        let permit =
-            Arc::clone(&self.queue_space).acquire_many_owned(blocks).await.expect("the semaphore is never closed");
+        let permit = self.unless_stalled(Arc::clone(&self.queue_space).acquire_many_owned(blocks)).await;
         self.metrics.waited(started.elapsed());
-        permit
+        Some(permit?.expect("the semaphore is never closed"))
+    }
+
+    /// Waits for `work`, unless the store is or becomes stalled.
+    pub(crate) async fn unless_stalled<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let result = self.watchdog.within(STALL_AFTER, work).await;
+        if result.is_none() && self.watchdog.exceeds(FAIL_AFTER) {
+            let mut core = self.core.lock();
+            if core.health == Health::Healthy {
+                (core.health, core.has_timed_out) = (Health::Degraded, true);
+            }
+            self.wake(core);
+        }
+        result
+    }
+
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.watchdog.exceeds(STALL_AFTER)
     }
 
     fn wake(&self, core: MutexGuard<'_, Core>) {
@@ -209,7 +231,7 @@ impl Store {
     pub async fn flush(&self) -> Result<(), Unavailable> {
         let (done, synced) = oneshot::channel();
         self.request_flush(done);
-        synced.await.map_err(|_| Unavailable)
+        self.watchdog.within(FAIL_AFTER, synced).await.and_then(Result::ok).ok_or(Unavailable)
     }
 
     fn request_flush(&self, done: oneshot::Sender<()>) {
@@ -256,7 +278,7 @@ impl Store {
             usage: core.index.usage().clone(),
             capacity: core.medium.as_ref().map_or(0, |medium| medium.superblock.blocks() * BLOCK as u64),
             queued: u64::from(self.queue_blocks).saturating_sub(free) * BLOCK as u64,
-            degraded: core.health == Health::Degraded,
+            degraded: core.health == Health::Degraded || self.is_stalled(),
         }
     }
 

@@ -24,6 +24,7 @@ use super::{
     open::{OpenError, Opened, write_superblock},
     quota::Quotas,
     recovery::{self, Recovered},
+    watchdog::Watchdog,
 };
 use crate::{key::ChunkKey, metrics::CacheMetrics, ram::Ram};
 
@@ -51,7 +52,8 @@ impl Store {
         ram: Arc<Ram>,
         metrics: Arc<CacheMetrics>,
     ) -> Result<(Arc<Self>, JoinHandle<()>), OpenError> {
-        let recovered = read_store(opener(false)?, (limits.clock)())?;
+        let watchdog = Arc::<Watchdog>::default();
+        let recovered = read_store(opener(false)?, (limits.clock)(), &watchdog)?;
         metrics.recovered_damage.increment(recovered.damaged);
         let queue_blocks = u32::try_from(limits.queue_bytes / BLOCK as u64).unwrap_or(u32::MAX).clamp(2, 1 << 28);
         let unwritten = recovered.pinned_files.iter().filter(|(_, written)| **written == 0);
@@ -68,6 +70,7 @@ impl Store {
             unsynced: 0,
             tickets: 0,
             health: Health::Healthy,
+            has_timed_out: false,
         };
         let store = Arc::new(Self {
             core: Mutex::new(core),
@@ -76,6 +79,7 @@ impl Store {
             queue_blocks,
             quotas: Mutex::new(limits.quotas.clone()),
             limits,
+            watchdog,
             ram,
             metrics,
         });
@@ -90,8 +94,8 @@ impl Store {
     }
 }
 
-fn read_store(opened: Opened, now: u64) -> Result<Recovered, OpenError> {
-    let medium = Arc::new(Medium::new(opened.device, opened.superblock));
+fn read_store(opened: Opened, now: u64, watchdog: &Arc<Watchdog>) -> Result<Recovered, OpenError> {
+    let medium = Arc::new(Medium::new(watchdog.watch(opened.device), opened.superblock));
     recovery::recover(medium, now, opened.session)
         .map_err(|source| OpenError::Io { path: std::path::PathBuf::from("(reading the store)"), source })
 }
@@ -110,6 +114,9 @@ impl Writer {
             let idle = jobs.is_empty() && tombstones.is_empty();
             let result = if idle && !closing { self.check_health() } else { self.work(&mut jobs, tombstones) };
             self.degrade_on_error(result);
+            if self.store.core.lock().has_timed_out {
+                self.degrade(&io::ErrorKind::TimedOut.into());
+            }
             self.store.publish();
             if closing && self.store.core.lock().queue.is_empty() {
                 break;
@@ -208,7 +215,7 @@ impl Writer {
         core.pending_pinned = 0;
         core.pinned_files.values_mut().for_each(|written| *written = 0);
         core.pending_tombstones.clear();
-        core.unsynced = 0;
+        (core.unsynced, core.has_timed_out) = (0, false);
         drop(core);
         let renamed = Superblock { uuid: uuid::Uuid::new_v4().as_u128(), ..log.medium.superblock };
         // Best effort on a failed device. This matters only if the process restarts before the store is reopened.
@@ -219,7 +226,7 @@ impl Writer {
 
     fn reopen(&mut self) {
         let now = (self.store.limits.clock)();
-        let recovered = match (self.opener)(true).and_then(|opened| read_store(opened, now)) {
+        let recovered = match (self.opener)(true).and_then(|opened| read_store(opened, now, &self.store.watchdog)) {
             Ok(recovered) => recovered,
             Err(error) => {
                 self.store.metrics.errors_open.increment(1);
@@ -267,5 +274,6 @@ impl Store {
         self.metrics.nvme.capacity.set(now.capacity as f64);
         self.metrics.pinned_bytes.set(now.usage.pinned_bytes as f64);
         self.metrics.queue_bytes.set(now.queued as f64);
+        self.metrics.degraded.set(f64::from(u8::from(now.degraded)));
     }
 }

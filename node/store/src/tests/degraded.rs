@@ -3,7 +3,10 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use super::{cache_on, content, durable, formatted, key, options, superblock, without_ram};
-use crate::{Tier, Unavailable};
+use crate::{
+    Tier, Unavailable,
+    store::watchdog::{FAIL_AFTER, STALL_AFTER},
+};
 
 /// Waits up to ten seconds for the condition to hold.
 async fn eventually(mut condition: impl FnMut() -> bool) {
@@ -103,4 +106,40 @@ async fn pins_outlast_a_failure() {
     cache.insert(key(1, 1), content(1, 1000), durable()).await.unwrap();
     cache.flush().await.unwrap();
     assert_eq!(cache.stats().pinned_bytes, 4096);
+}
+
+#[tokio::test]
+async fn hung_device_blocks_no_caller_and_loses_its_content_only_if_it_stays_hung() {
+    for (hangs_on_read, time) in [(true, STALL_AFTER), (false, STALL_AFTER), (true, FAIL_AFTER), (false, FAIL_AFTER)] {
+        let device = formatted(&superblock(256, 8));
+        let cache = cache_on(&device, &crate::CacheOptions { queue_bytes: 100_000, ..options(1) });
+        for index in 0..3 {
+            cache.insert(key(1, index), content(1, 50_000), durable()).await.unwrap();
+        }
+        cache.flush().await.unwrap();
+        let hangs = if hangs_on_read { &device.block_reads } else { &device.block_writes };
+        hangs.store(true, Ordering::Relaxed);
+        let waits = async {
+            if hangs_on_read {
+                assert_eq!(cache.get(&key(1, 0)).await, None);
+            }
+            for index in 0..20 {
+                cache.insert(key(2, index), content(2, 90_000), durable()).await.unwrap();
+            }
+        };
+        tokio::join!(waits, async {
+            eventually(|| device.has_blocked.load(Ordering::Relaxed)).await;
+            cache.store.as_ref().unwrap().watchdog.advance(time);
+        });
+        assert!(cache.stats().degraded);
+        assert_eq!(cache.get(&key(1, 0)).await, None);
+        cache.replace_in_ram(key(1, 1), content(3, 50_000), durable()).await;
+        cache.remove(&key(1, 2)).await;
+        hangs.store(false, Ordering::Relaxed);
+        eventually(|| !cache.stats().degraded).await;
+        drop(cache);
+        let cache = without_ram(&device);
+        let kept = [0, 1, 2].map(|index| cache.contains(&key(1, index)).is_some());
+        assert_eq!(kept, [time == STALL_AFTER, false, false], "{hangs_on_read} {time:?}");
+    }
 }

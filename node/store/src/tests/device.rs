@@ -27,6 +27,9 @@ pub struct TestDevice {
     pub is_missing: AtomicBool,
     /// Blocks writes while it is set. Clear it before the cache is dropped, which waits for the writer thread.
     pub block_writes: AtomicBool,
+    pub block_reads: AtomicBool,
+    /// Whether a call has been blocked.
+    pub has_blocked: AtomicBool,
     pub write_delay_ms: AtomicU64,
     pub writes: AtomicU64,
     pub sessions: AtomicU64,
@@ -42,6 +45,13 @@ impl TestDevice {
     pub fn new(bytes: Vec<u8>) -> Self {
         let image = Image { durable: bytes.clone(), current: bytes, unsynced: Vec::new() };
         Self { image: Mutex::new(image), ..Self::default() }
+    }
+
+    fn block_while(&self, flag: &AtomicBool) {
+        while flag.load(Ordering::Relaxed) {
+            self.has_blocked.store(true, Ordering::Relaxed);
+            std::thread::sleep(Duration::from_millis(1));
+        }
     }
 
     pub fn len(&self) -> u64 {
@@ -75,6 +85,7 @@ impl TestDevice {
 
 impl Device for TestDevice {
     fn read(&self, block: u64, blocks: usize) -> io::Result<AlignedBuffer> {
+        self.block_while(&self.block_reads);
         if self.fail_reads.load(Ordering::Relaxed) {
             return Err(io::Error::from_raw_os_error(libc::EIO));
         }
@@ -87,9 +98,7 @@ impl Device for TestDevice {
     }
 
     fn write(&self, block: u64, bytes: &[u8]) -> io::Result<()> {
-        while self.block_writes.load(Ordering::Relaxed) {
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        self.block_while(&self.block_writes);
         let delay = self.write_delay_ms.load(Ordering::Relaxed);
         if delay > 0 {
             std::thread::sleep(Duration::from_millis(delay));

@@ -1,0 +1,93 @@
+//! Deadlines for calls to the device. A system call cannot be cancelled, so its waiters give up instead.
+//!
+//! While a call is overdue the store is *stalled*: reads miss, new chunks stay in RAM, and removals are queued without
+//! waiting. Its content survives that. If the stall lasts, the store is abandoned as after an error.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+
+use super::{aligned::AlignedBuffer, device::Device};
+
+/// A device call that runs for this long stalls the store. That is far beyond a sync of a busy disk.
+pub(crate) const STALL_AFTER: Duration = Duration::from_secs(5);
+/// A stall of this length fails the store, which bounds the queue of removals.
+pub(crate) const FAIL_AFTER: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The device calls that are running.
+#[derive(Debug, Default)]
+pub(crate) struct Watchdog {
+    /// The last call's number, and the start of each running call by its number.
+    calls: Mutex<(u64, BTreeMap<u64, Instant>)>,
+}
+
+impl Watchdog {
+    /// Returns a device whose calls are watched.
+    pub(super) fn watch(self: &Arc<Self>, device: Arc<dyn Device>) -> Arc<dyn Device> {
+        Arc::new(Watched { device, watchdog: self.clone() })
+    }
+
+    /// Whether a call has been running for `limit`.
+    pub(crate) fn exceeds(&self, limit: Duration) -> bool {
+        self.calls.lock().1.first_key_value().is_some_and(|(_, began)| began.elapsed() >= limit)
+    }
+
+    /// Waits for `work`, unless a device call runs for `limit` first.
+    pub(crate) async fn within<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
+        let mut work = std::pin::pin!(work);
+        while !self.exceeds(limit) {
+            if let Ok(result) = tokio::time::timeout(POLL_INTERVAL, &mut work).await {
+                return Some(result);
+            }
+        }
+        None
+    }
+
+    fn run<T>(&self, call: impl FnOnce() -> T) -> T {
+        let number = {
+            let (last, running) = &mut *self.calls.lock();
+            *last += 1;
+            running.insert(*last, Instant::now());
+            *last
+        };
+        let result = call();
+        self.calls.lock().1.remove(&number);
+        result
+    }
+
+    /// Makes the running calls older.
+    #[cfg(test)]
+    pub(crate) fn advance(&self, time: Duration) {
+        self.calls.lock().1.values_mut().for_each(|began| *began -= time);
+    }
+}
+
+#[derive(Debug)]
+struct Watched {
+    device: Arc<dyn Device>,
+    watchdog: Arc<Watchdog>,
+}
+
+impl Device for Watched {
+    fn read(&self, block: u64, blocks: usize) -> io::Result<AlignedBuffer> {
+        self.watchdog.run(|| self.device.read(block, blocks))
+    }
+
+    fn write(&self, block: u64, bytes: &[u8]) -> io::Result<()> {
+        self.watchdog.run(|| self.device.write(block, bytes))
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.watchdog.run(|| self.device.sync())
+    }
+
+    fn check(&self) -> io::Result<()> {
+        self.watchdog.run(|| self.device.check())
+    }
+}
