@@ -95,6 +95,22 @@ fn ipv6_addresses_follow_faults() -> Result<()> {
 }
 
 #[test]
+fn node_that_cannot_reach_the_source_gives_up_its_addresses_and_returns() -> Result<()> {
+    let net = Net::create()?;
+    let cluster = Cluster::start(&net, Options { frontend: Frontend::floating(), ..Options::default() })?;
+    let (good, sick) = (0, 2);
+    cluster.filter(sick, &["tcp sport 2049 drop".into()])?;
+    // A node notices the fault at its next call to the source. Asking for problems makes one.
+    wait_for_problem(&cluster, good, "is in quarantine: it cannot reach", true)?;
+    wait_for_balance(&cluster, &[0, 1])?;
+    ensure!(cluster.admin_get(cluster.address(sick), "/healthz").is_err());
+    cluster.filter(sick, &["tcp dport 2050 drop".into()])?;
+    wait_for_balance(&cluster, &[0, 1, 2])?;
+    wait_for_problem(&cluster, good, "node-quarantined", false)?;
+    wait_for_problem(&cluster, good, "peer-port-blocked", true)
+}
+
+#[test]
 fn address_of_another_machine_or_subnet_is_reported_and_not_taken() -> Result<()> {
     let net = Net::create()?;
     // The first is the source's.

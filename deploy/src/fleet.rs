@@ -86,6 +86,7 @@ pub struct Fleet {
     observed: Mutex<(Option<Membership>, Option<String>)>,
     targets: Mutex<Option<(Instant, Vec<String>)>>,
     peers: tokio::sync::Mutex<Peers>,
+    in_service: Mutex<Vec<String>>,
     finished: CancellationToken,
 }
 
@@ -110,6 +111,7 @@ impl Fleet {
             observed: Mutex::default(),
             targets: Mutex::default(),
             peers: tokio::sync::Mutex::default(),
+            in_service: Mutex::default(),
             finished: CancellationToken::new(),
         });
         fleet.spawn(Self::poll_imds);
@@ -201,6 +203,11 @@ impl Fleet {
         result
     }
 
+    /// The host names of the instances that were in service at the last call of [`Fleet::peers`].
+    pub fn in_service(&self) -> Vec<String> {
+        self.in_service.lock().clone()
+    }
+
     async fn fetch_peers(&self, port: u16) -> Result<Vec<String>, Failure> {
         let (aws, machine) = self.aws().await?;
         let cached = self.observed.lock().0.clone();
@@ -212,6 +219,8 @@ impl Fleet {
             })?,
         };
         let group = self.failing.record("DescribeAutoScalingGroups", aws.group(&membership.group).await)?;
+        let in_service = group.instances.iter().filter(|instance| instance.state == "InService");
+        *self.in_service.lock() = in_service.map(|instance| peers::name(&instance.id, &machine.region)).collect();
         peers::seeds(&group.instances, machine, port).ok_or_else(|| Failure {
             reason: Reason::Refused,
             why: format!("Auto Scaling group {} does not list {} yet", membership.group, machine.instance),

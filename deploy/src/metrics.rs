@@ -4,7 +4,7 @@
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct MetricSample {
     pub connections: f64,
-    /// Bytes sent to clients since the start.
+    /// Bytes sent over the network since the start.
     pub sent_bytes: f64,
     /// Chunk cache hits since the start.
     pub hits: f64,

@@ -3,7 +3,7 @@
 locals {
   # Title, unit's label, and metrics as [name, statistic].
   panels = [
-    { title = "Throughput to clients", label = "bytes/s", metrics = [["Throughput", "Sum"]] },
+    { title = "Network throughput", label = "bytes/s", metrics = [["Throughput", "Sum"]] },
     {
       title   = "Throughput per node, with the scaling target"
       label   = "bytes/s"

@@ -230,7 +230,7 @@ variable "on_demand_percentage" {
 }
 
 variable "target_throughput" {
-  description = "Scaling target for the average bytes per second that a node sends to clients. Use about 60 % of the smallest type's baseline bandwidth: 94 MB/s for m6gd.xlarge (1.25 Gbit/s)."
+  description = "Scaling target for the average bytes per second that a node sends, to clients, peers and sources. Use about 60 % of the smallest type's baseline bandwidth: 94 MB/s for m6gd.xlarge (1.25 Gbit/s)."
   type        = number
   default     = 94000000
 
@@ -446,7 +446,7 @@ variable "cache_volumes" {
 }
 
 variable "single_node" {
-  description = "Runs one On-Demand node for a trial, without failover or scaling. Overrides min_size, max_size and on_demand_base. A replacement starts a new cluster, so clients must then remount."
+  description = "Runs one On-Demand node for a trial, without failover or scaling. Overrides min_size, max_size and on_demand_base. A replacement continues from the final backup, or after a failure needs `forebay recover`."
   type        = bool
   default     = false
 }

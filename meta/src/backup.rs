@@ -12,7 +12,7 @@ use crate::{
     MetadataStore,
     member::{DIRECTORY, private_directory},
     raft::{self, ChunkDecoder, ChunkEncoder, Decoded},
-    state::{InvalidBackup, Restore, RestoreMode, RestoreSummary, Table, is_backed_up},
+    state::{Gaps, InvalidBackup, Restore, RestoreMode, RestoreSummary, State, Table, is_backed_up},
 };
 
 /// Tables whose changes call for a new backup. Changes to nodes, locks or the time alone do not.
@@ -87,6 +87,19 @@ impl MetadataStore {
 pub fn restore(
     data_dir: &Path,
     mode: RestoreMode,
+    next: impl FnMut() -> io::Result<Option<Bytes>>,
+) -> Result<RestoreSummary, StoreRestoreError> {
+    restore_with_gaps(data_dir, mode, Gaps::times(1), next)
+}
+
+/// As [`restore`], with other gaps in the numbering.
+///
+/// # Errors
+/// As [`restore`].
+pub fn restore_with_gaps(
+    data_dir: &Path,
+    mode: RestoreMode,
+    gaps: Gaps,
     mut next: impl FnMut() -> io::Result<Option<Bytes>>,
 ) -> Result<RestoreSummary, StoreRestoreError> {
     if MetadataStore::exists(data_dir) {
@@ -94,13 +107,32 @@ pub fn restore(
     }
     let directory = data_dir.join(DIRECTORY);
     private_directory(&directory).map_err(|error| StoreRestoreError::Io(directory.clone(), error))?;
-    let result = Restorer::new(mode).run(&directory, &mut next);
+    let result = Restorer { decoder: ChunkDecoder::default(), restore: Restore::with_gaps(mode, gaps) }
+        .run(&directory, &mut next);
     if result.is_err()
         && let Err(error) = std::fs::remove_dir_all(&directory)
     {
         tracing::warn!(path = %directory.display(), %error, "cannot remove a partially restored metadata store");
     }
     result
+}
+
+/// Returns the metadata store's time in a backup. Unlike the wall clock, it orders the backup and the replicas.
+///
+/// # Errors
+/// Fails if the backup cannot be read.
+pub fn time_of(mut next: impl FnMut() -> io::Result<Option<Bytes>>) -> Result<u64, StoreRestoreError> {
+    let (mut decoder, mut state) = (ChunkDecoder::default(), State::default());
+    while let Some(chunk) = next().map_err(StoreRestoreError::Copy)? {
+        let Decoded::Rows(rows) = decoder.chunk(&chunk)? else { continue };
+        for row in rows.into_iter().filter(|row| row.table >= Table::Facts as u8) {
+            if row.table > Table::Facts as u8 {
+                return Ok(state.now_ms);
+            }
+            state.load(row.table, row.key, row.value).map_err(InvalidBackup::from)?;
+        }
+    }
+    Ok(state.now_ms)
 }
 
 /// A restore in progress. Rows pass through a spool file, because the first chunk of the new state names the bootstrap
@@ -111,10 +143,6 @@ struct Restorer {
 }
 
 impl Restorer {
-    fn new(mode: RestoreMode) -> Self {
-        Self { decoder: ChunkDecoder::default(), restore: Restore::new(mode) }
-    }
-
     fn run(
         mut self,
         directory: &Path,

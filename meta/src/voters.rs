@@ -1,12 +1,12 @@
 //! Voter selection: a pure function of the leader's view of the cluster.
 //!
 //! This module decides when members are added, promoted, demoted and removed. The leader executes one [`Step`] at a
-//! time and then calls [`next_step`] again. Invariants: a live, eligible voter is never replaced by a better one; the
-//! number of voters is odd; a learner whose log is far behind is not promoted.
+//! time and then calls [`next_step`] again. Invariants: the number of voters is odd; a learner that is lost, draining or
+//! far behind is not promoted; while a voter drains, a majority of the chosen voters stays.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::state::{NodeId, NodeRecord, NodeState, Nodes};
+use crate::state::{NODE_LEASE_MS, NodeId, NodeRecord, NodeState, Nodes};
 
 /// Maximum log lag of a new voter, in entries: a few milliseconds of work for a busy leader.
 const LAG_MAX: u64 = 1_000;
@@ -73,23 +73,51 @@ pub fn next_step(nodes: &Nodes, group: &GroupView, leader: NodeId, policy: Voter
     group.learners.iter().find(|id| nodes.node(**id).is_none()).copied().map(Step::RemoveLearner)
 }
 
+/// Whether the cluster keeps its quorum if the draining node `me` exits. Only voters that have renewed their lease after
+/// `since_ms` count. The only voter may exit once it is the last node that runs.
+pub fn may_exit(nodes: &Nodes, group: &GroupView, me: NodeId, since_ms: u64) -> bool {
+    let stays = |node: &NodeRecord| {
+        node.state == NodeState::Serving && node.lease_until_ms > since_ms.saturating_add(NODE_LEASE_MS)
+    };
+    let staying = group.voters.iter().filter(|id| **id != me && nodes.node(**id).is_some_and(stays)).count();
+    !group.is_changing && (!group.voters.contains(&me) || 2 * staying > group.voters.len()) || is_last(nodes, group, me)
+}
+
+/// Whether `me` is the only voter, and no other node has a lease.
+pub fn is_last(nodes: &Nodes, group: &GroupView, me: NodeId) -> bool {
+    let runs = |(id, node): (NodeId, &NodeRecord)| id != me && node.epoch != 0 && node.state != NodeState::Lost;
+    !group.is_changing && group.voters.iter().eq([&me]) && !nodes.iter().any(runs)
+}
+
 /// Returns the best set of voters currently available.
 fn select_voters(nodes: &Nodes, group: &GroupView, leader: NodeId, policy: VoterPolicy) -> BTreeSet<NodeId> {
-    let is_usable = |id: &NodeId| nodes.node(*id).is_some_and(|node| is_healthy(*id, node, group, leader, policy));
+    let is_draining = group.voters.iter().filter_map(|id| nodes.node(*id)).any(|it| it.state == NodeState::Draining);
+    // A node that does not serve yet cannot drain, so the quorum must not come to depend on it.
+    let is_staying =
+        |node: &NodeRecord| node.state == NodeState::Serving || node.state == NodeState::Joining && !is_draining;
+    let is_usable = |id: &NodeId| {
+        let is_silent = *id != leader && group.silent_ms.get(id).is_some_and(|silent| *silent > policy.patience_ms);
+        !is_silent && nodes.node(*id).is_some_and(is_staying)
+    };
     let mut voters: BTreeSet<NodeId> = group.voters.iter().copied().filter(is_usable).collect();
     let mut candidates: Vec<NodeId> = group.learners.iter().copied().filter(is_usable).collect();
     candidates.retain(|id| group.lag.get(id).is_some_and(|lag| *lag <= LAG_MAX));
 
-    replace_spot_voters(nodes, &mut voters, &candidates);
     while voters.len() < policy.voters {
         let Some(best) = best_candidate(nodes, &voters, &candidates) else { break };
         voters.insert(best);
         candidates.retain(|id| *id != best);
     }
-    // Demote a voter only if there is a replacement: an unresponsive voter counts again when it returns.
+    improve(nodes, &mut voters, candidates, leader);
+    if is_draining && voters.is_empty() {
+        return [leader].into();
+    }
+    // A voter without a replacement keeps its vote, and counts again when it returns. A drain ends only once the others
+    // are a majority.
+    let most = if is_draining { 2 * voters.len() - 1 } else { usize::MAX };
     let mut missing: Vec<NodeId> =
         group.voters.iter().copied().filter(|id| !voters.contains(id) && nodes.node(*id).is_some()).collect();
-    while voters.len().is_multiple_of(2) || voters.len() < group.voters.len().min(policy.voters) {
+    while voters.len().is_multiple_of(2) || voters.len() < group.voters.len().min(policy.voters).min(most) {
         let Some(retained) = missing.pop() else { break };
         voters.insert(retained);
     }
@@ -104,29 +132,25 @@ fn select_voters(nodes: &Nodes, group: &GroupView, leader: NodeId, policy: Voter
     voters
 }
 
-/// Replaces voters on Spot instances with eligible candidates. This includes the leader, since the first node of a
-/// cluster may be a Spot instance.
-fn replace_spot_voters(nodes: &Nodes, voters: &mut BTreeSet<NodeId>, candidates: &[NodeId]) {
-    let mut eligible: Vec<NodeId> = candidates.iter().copied().filter(|id| may_vote(nodes, *id)).collect();
-    let spot_voters: Vec<NodeId> = voters.iter().copied().filter(|id| !may_vote(nodes, *id)).collect();
-    for spot_voter in spot_voters {
-        let others: BTreeSet<NodeId> = voters.iter().copied().filter(|id| *id != spot_voter).collect();
-        let Some(best) = best_candidate(nodes, &others, &eligible) else { return };
-        eligible.retain(|id| *id != best);
-        *voters = others;
-        voters.insert(best);
+/// Replaces each voter for which a candidate has a better [`rank`], the node ID aside. The leader comes last.
+fn improve(nodes: &Nodes, voters: &mut BTreeSet<NodeId>, mut candidates: Vec<NodeId>, leader: NodeId) {
+    let mut order: Vec<NodeId> = voters.iter().rev().copied().collect();
+    order.sort_by_key(|id| *id == leader);
+    for voter in order {
+        voters.remove(&voter);
+        let merit = |id| {
+            let (is_spot, neighbours, _) = rank(nodes, voters, id);
+            (is_spot, neighbours)
+        };
+        let better = best_candidate(nodes, voters, &candidates).filter(|best| merit(*best) < merit(voter));
+        candidates.retain(|id| Some(*id) != better);
+        voters.insert(better.unwrap_or(voter));
     }
 }
 
 /// Whether the node is registered and eligible to vote (not a Spot instance).
 fn may_vote(nodes: &Nodes, id: NodeId) -> bool {
     nodes.node(id).is_some_and(|node| node.description.may_vote)
-}
-
-/// Whether the node is responsive and not draining. A draining leader thus loses its vote and its leadership.
-fn is_healthy(id: NodeId, node: &NodeRecord, group: &GroupView, leader: NodeId, policy: VoterPolicy) -> bool {
-    let silent = group.silent_ms.get(&id).is_some_and(|silent| *silent > policy.patience_ms);
-    node.state != NodeState::Draining && (id == leader || !silent)
 }
 
 /// Returns the candidate that is least likely to fail together with the voters.
@@ -162,6 +186,7 @@ mod tests {
                 may_vote: *may_vote,
             };
             state.apply(&Command::Join { node, description }, &mut Changes::default());
+            set_state(&mut state, node.0, NodeState::Serving);
         }
         state
     }
@@ -269,9 +294,7 @@ mod tests {
     fn draining_and_departed_nodes_are_not_voters() {
         let mut state = cluster(&[("a", true), ("b", true), ("c", true), ("b", true)]);
         let mut group = group(&[1, 2, 3], &[4]);
-        state.apply(&Command::StartEpoch { node: NodeId(2) }, &mut Changes::default());
-        let drain = Command::SetNodeState { node: NodeId(2), epoch: 1, state: NodeState::Draining };
-        state.apply(&drain, &mut Changes::default());
+        set_state(&mut state, 2, NodeState::Draining);
         converge(&state, &mut group, 1);
         assert_eq!(group.voters, ids(&[1, 3, 4]));
         for departed in [2, 3] {
@@ -288,9 +311,7 @@ mod tests {
     #[test]
     fn draining_leader_is_demoted_only_if_a_replacement_exists() {
         let mut state = cluster(&[("a", true), ("b", true), ("c", true), ("a", true)]);
-        state.apply(&Command::StartEpoch { node: NodeId(1) }, &mut Changes::default());
-        let drain = Command::SetNodeState { node: NodeId(1), epoch: 1, state: NodeState::Draining };
-        state.apply(&drain, &mut Changes::default());
+        set_state(&mut state, 1, NodeState::Draining);
         let mut spare = group(&[1, 2, 3], &[4]);
         converge(&state, &mut spare, 1);
         assert_eq!(spare.voters, ids(&[2, 3, 4]));
@@ -298,6 +319,66 @@ mod tests {
         let mut no_spare = group(&[1, 2, 3], &[]);
         converge(&state, &mut no_spare, 1);
         assert_eq!(no_spare.voters, ids(&[1, 2, 3]), "without a replacement it stays a voter until it leaves");
+    }
+
+    fn set_state(state: &mut State, node: u64, to: NodeState) {
+        let node = NodeId(node);
+        state.apply(&Command::StartEpoch { node }, &mut Changes::default());
+        state.apply(&Command::SetNodeState { node, epoch: state.epoch, state: to }, &mut Changes::default());
+    }
+
+    #[test]
+    fn voters_are_spread_over_the_zones_again() {
+        let state = cluster(&[("a", true), ("a", true), ("b", true), ("c", false), ("c", true)]);
+        let mut group = group(&[1, 2, 3], &[4, 5]);
+        converge(&state, &mut group, 2);
+        assert_eq!(group.voters, ids(&[2, 3, 5]), "the leader stays, and a Spot instance is no improvement");
+    }
+
+    /// Every set of five nodes drains, under every leader, and each node exits as soon as it may.
+    #[test]
+    fn no_set_of_drains_costs_the_quorum() {
+        let cases = (1..32_u64).flat_map(|set| (1..=3).flat_map(move |leader| [(set, leader, 3), (set, leader, 5)]));
+        for (set, mut leader, size) in cases {
+            let mut state = cluster(&[("a", true), ("b", true), ("c", true), ("a", false), ("b", false)][..size]);
+            let mut group = group(&[1, 2, 3], &[4, 5][..size - 3]);
+            let mut running: BTreeSet<u64> = (1..=size as u64).collect();
+            let draining: Vec<u64> = running.iter().copied().filter(|node| set >> (node - 1) & 1 == 1).collect();
+            state.apply(&Command::Tick { now_ms: 1 }, &mut Changes::default());
+            running.iter().for_each(|node| set_state(&mut state, *node, NodeState::Serving));
+            draining.iter().for_each(|node| set_state(&mut state, *node, NodeState::Draining));
+            for node in draining.iter().cycle().take(3 * draining.len()) {
+                if may_exit(&state.nodes, &group, NodeId(*node), 0) && running.remove(node) {
+                    set_state(&mut state, *node, NodeState::Lost);
+                }
+                let alive: Vec<u64> = group.voters.iter().map(|id| id.0).filter(|id| running.contains(id)).collect();
+                assert!(running.is_empty() || 2 * alive.len() > group.voters.len(), "{draining:?}: {group:?}");
+                leader = alive.iter().copied().find(|id| *id == leader).or(alive.first().copied()).unwrap_or(leader);
+                converge(&state, &mut group, leader);
+            }
+            assert_eq!(running.len(), size - draining.len(), "{draining:?} do not all exit: {group:?}");
+        }
+    }
+
+    #[test]
+    fn last_vote_goes_only_to_a_node_that_serves() {
+        let (mut state, mut group) = (cluster(&[("a", true); 2]), group(&[1], &[2]));
+        set_state(&mut state, 1, NodeState::Draining);
+        for (other, voter) in [(NodeState::Joining, 1), (NodeState::Lost, 1), (NodeState::Serving, 2)] {
+            set_state(&mut state, 2, other);
+            converge(&state, &mut group, 1);
+            assert_eq!(group.voters, ids(&[voter]), "{other:?}");
+        }
+    }
+
+    #[test]
+    fn voter_that_may_have_died_does_not_let_another_exit() {
+        let (mut state, group) = (cluster(&[("a", true); 3]), group(&[1, 2, 3], &[]));
+        for (node, expected) in [(2, false), (3, true)] {
+            let renewal = Command::RenewLeases { nodes: vec![(NodeId(node), node as u32)], now_ms: 200 };
+            state.apply(&renewal, &mut Changes::default());
+            assert_eq!(may_exit(&state.nodes, &group, NodeId(1), 100), expected);
+        }
     }
 
     #[test]

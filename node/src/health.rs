@@ -32,6 +32,8 @@ pub struct Health {
     failed: AtomicU32,
     drain: CancellationToken,
     pub(crate) floating: Mutex<FloatingHealth>,
+    /// The URL at which a node with this configuration looks for backups first; empty if it looks nowhere.
+    pub(crate) recovery_export: Mutex<Option<String>>,
 }
 
 /// This node's floating addresses, for the health model.

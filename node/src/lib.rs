@@ -18,6 +18,7 @@ pub mod kerberos;
 mod machine;
 mod portmapper;
 mod probe;
+mod recovery;
 pub mod run;
 pub mod source;
 

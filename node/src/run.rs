@@ -29,8 +29,12 @@ use crate::{
     exports::Exports,
     fleet::{Fleet, MonitoredNode},
     floating::Floating,
+    recovery::Recovery,
     source::network::RemoteSources,
 };
+
+/// The time that leaving the quorum and the final backup each get, even if the drain has none left.
+const LEAVE_TIME_MIN: Duration = Duration::from_secs(3);
 
 /// A running node.
 #[derive(Debug)]
@@ -46,6 +50,8 @@ pub struct Node {
     /// `None` for a standalone node.
     pub cluster: Option<Arc<Cluster>>,
     pub(crate) exports: Arc<Exports>,
+    /// `None` for a standalone node.
+    pub(crate) recovery: Option<Arc<Recovery>>,
     drain: CancellationToken,
     tasks: BackgroundTasks,
     /// The state behind the health check.
@@ -70,8 +76,12 @@ pub(crate) async fn start_with(
     fleet: Option<Fleet>,
 ) -> anyhow::Result<Node> {
     let (status, receiver) = tokio::sync::watch::channel("opening the metadata store".to_owned());
-    let listeners = Listeners::bind(&config, interop, receiver).await?;
+    let access =
+        Access::new(config.admin_token.as_ref()).ok().context("the system's random number generator failed")?;
+    let (sender, requests) = tokio::sync::mpsc::channel(1);
+    let listeners = Listeners::bind(&config, interop, receiver, admin::recover::routes(access, sender)).await?;
     let Some(cluster) = config.cluster.clone() else {
+        drop(requests);
         let metadata = MetadataStore::open(&config.data_dir, fresh_identity).await?;
         status.send_replace("opening the cache".into());
         let started = start_on((metadata.clone(), None), (config, interop), listeners, metrics, fleet).await;
@@ -80,8 +90,11 @@ pub(crate) async fn start_with(
         }
         return started;
     };
+    let recovery =
+        Recovery::new(cluster.name.clone(), &config, storage::without_cache(&config, interop).await?, requests);
+    Box::pin(recovery.settle(&status)).await?;
     status.send_replace("waiting for a quorum of the cluster".into());
-    let joining = Box::pin(membership::join(cluster, &config, fleet.as_ref()));
+    let joining = Box::pin(membership::join(cluster, &config, fleet.as_ref(), &recovery));
     let cluster = forebay_cluster::join::with_status(status.clone(), joining).await?;
     status.send_replace("reading the exports and opening the cache".into());
     let started = match membership::with_cluster_exports(&cluster, config).await {
@@ -94,7 +107,9 @@ pub(crate) async fn start_with(
         cluster.close().await;
         cluster.plane.close().await;
     }
-    started
+    let node = started?;
+    recovery.attach(node.network.clone(), &node.health);
+    Ok(Node { recovery: Some(recovery), ..node })
 }
 
 /// Starts everything above the metadata store. After an error the caller closes the store and the membership.
@@ -175,6 +190,7 @@ async fn start_on(
         network,
         cluster,
         exports,
+        recovery: None,
         drain,
         tasks,
         health,
@@ -208,8 +224,14 @@ impl Node {
         // The clients have moved, but a peer may still query a session that was here. Keep responding until the peers
         // know that this node has left.
         if let (Some(cluster), Some(coherence)) = (&self.cluster, self.network.coherence()) {
-            cluster.leave(|| coherence.epoch()).await;
-            if let Some(cache) = self.network.cache() {
+            let latest = deadline.max(tokio::time::Instant::now() + LEAVE_TIME_MIN);
+            if tokio::time::timeout_at(latest, cluster.leave(|| coherence.epoch())).await.is_err() {
+                tracing::warn!("the drain has timed out while the quorum may still need this node");
+            }
+            if cluster.is_last() {
+                // No file has an owner, so mutations would only wait for their timeout.
+                coherence.close();
+            } else if let Some(cache) = self.network.cache() {
                 match tokio::time::timeout_at(deadline, handoff::hand_off(cluster, coherence, cache)).await {
                     Ok(chunks) => tracing::info!(chunks, "cache handoff complete"),
                     Err(_) => tracing::info!("cache handoff timed out; peers will fetch the rest from the source"),
@@ -226,6 +248,12 @@ impl Node {
         self.tasks.stop().await;
         if let Some(cluster) = &self.cluster {
             cluster.close().await;
+            if let Some(recovery) = self.recovery.as_ref().filter(|_| cluster.is_last()) {
+                let latest = deadline.max(tokio::time::Instant::now() + LEAVE_TIME_MIN);
+                if tokio::time::timeout_at(latest, Box::pin(recovery.write_final_backup())).await.is_err() {
+                    tracing::warn!("the drain has timed out before the final backup was complete");
+                }
+            }
         }
         self.network.close().await;
         self.server.plane.close().await;

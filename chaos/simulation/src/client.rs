@@ -28,6 +28,7 @@ type Result<T> = std::result::Result<T, SourceError>;
 
 const PAUSE_MAX_MS: u64 = 1_000;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// All clients compete for one name during each such period.
 const NAME_PERIOD_S: u64 = 4;
 
@@ -121,9 +122,32 @@ impl Client {
         }
     }
 
+    /// Whether the client is behind a load balancer. The others stay with a sick node, and test what it serves.
+    fn is_balanced(&self) -> bool {
+        self.number >= MACHINES
+    }
+
     /// The client's usual node, or the next one that accepts clients.
     fn node(&self) -> Option<Arc<Node>> {
-        (0..MACHINES).find_map(|step| self.serving.borrow()[(self.number + step) % MACHINES].clone())
+        let nodes = || (0..MACHINES).filter_map(|step| self.serving.borrow()[(self.number + step) % MACHINES].clone());
+        nodes().find(|node| self.is_balanced() && node.is_healthy()).or_else(|| nodes().next())
+    }
+
+    /// Makes one attempt. `None`: the node has stopped, or the load balancer has reset the connection.
+    async fn call(&mut self, node: &Node, action: Action) -> Option<Result<()>> {
+        let (is_balanced, serving) = (self.is_balanced(), self.serving.clone());
+        let is_reset = || !node.is_healthy() && serving.borrow().iter().flatten().any(|other| other.is_healthy());
+        let reset = async {
+            sleep(HEALTH_CHECK_INTERVAL).await;
+            while !(is_balanced && is_reset()) {
+                sleep(HEALTH_CHECK_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            result = node.wire.port.closed.run_until_cancelled(self.attempt(node, action)) => result,
+            () = reset => None,
+        }
     }
 
     async fn complete(&mut self, action: Action) {
@@ -133,9 +157,10 @@ impl Client {
             let machine = node.as_ref().map(|node| node.wire.port.machine);
             let description =
                 format!("{action:?} at {}", machine.map_or("no node".into(), |it| format!("machine {it}")));
-            self.liveness.set_call(self.number, Some(Call { began, machine, description: description.clone() }));
+            let bound_to = machine.filter(|_| !self.is_balanced());
+            self.liveness.set_call(self.number, Some(Call { began, bound_to, description: description.clone() }));
             let result = match &node {
-                Some(node) => node.wire.port.closed.run_until_cancelled(self.attempt(node, action)).await,
+                Some(node) => self.call(node, action).await,
                 None => None,
             };
             self.history.trace.log(format!("client {}: {description}: {result:?}", self.number));

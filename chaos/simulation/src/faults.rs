@@ -1,9 +1,10 @@
-//! The faults. Each begins in a whole cluster, and leaves a majority that can reach each other and the source.
+//! The faults. Each begins in a whole cluster, and leaves nodes that can reach each other and the source.
 
 use std::time::Duration;
 
 use clap::ValueEnum;
 use fastrand::Rng;
+use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use crate::{
@@ -20,7 +21,7 @@ pub(crate) enum Fault {
     Replace,
     /// A node drains, and returns with or without its disk.
     Drain,
-    /// Two nodes do that at about the same time.
+    /// Two to four nodes do that at about the same time.
     DrainSeveral,
     /// A machine can reach the source and no other machine.
     Isolate,
@@ -38,9 +39,15 @@ impl Fault {
     /// Returns when the fault has ended.
     pub(crate) async fn inject(self, fleet: &mut Fleet, liveness: &Liveness, random: &mut Rng) {
         let first = random.usize(..MACHINES);
-        let second = (first + random.usize(1..MACHINES)) % MACHINES;
-        let victims =
-            if matches!(self, Self::DrainSeveral | Self::Partial) { vec![first, second] } else { vec![first] };
+        let mut victims: Vec<usize> = (0..MACHINES).filter(|machine| *machine != first).collect();
+        random.shuffle(&mut victims);
+        let second = victims[0];
+        victims.insert(0, first);
+        victims.truncate(match self {
+            Self::DrainSeveral => random.usize(2..MACHINES),
+            Self::Partial => 2,
+            _ => 1,
+        });
         // Short faults end within a lease or an election. Long ones show whether the others make progress meanwhile.
         let limit = [Duration::from_secs(1), Duration::from_secs(8)].get(random.usize(..4)).copied();
         let duration = limit.map_or(STALL_MAX + Duration::from_secs(15), |limit| limit.mul_f64(random.f64()));
@@ -55,13 +62,8 @@ impl Fault {
                 fleet.end(fleet.withdraw(first));
             }
             Self::Drain | Self::DrainSeveral => {
-                let gap = Duration::from_millis(random.u64(..2_000));
-                let other = async {
-                    if self == Self::DrainSeveral {
-                        drain(fleet, second, gap).await
-                    }
-                };
-                tokio::join!(drain(fleet, first, Duration::ZERO), other);
+                let mut delay = |machine| Duration::from_millis(if machine == first { 0 } else { random.u64(..2_000) });
+                join_all(victims.iter().map(|machine| drain(fleet, *machine, delay(*machine)))).await;
             }
             Self::Isolate => fleet.network.isolate(first),
             Self::OneWay => {

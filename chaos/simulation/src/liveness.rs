@@ -7,8 +7,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::{fleet::Fleet, history::Violation};
 
-/// The longest that a client of the majority may wait for one call. This is ten node leases.
-pub(crate) const STALL_MAX: Duration = Duration::from_secs(30);
+/// The longest that a call may wait, unless its client stays with a sick node.
+pub(crate) const STALL_MAX: Duration = Duration::from_secs(15);
 /// After a fault, the cluster must be whole again within this time.
 const RECOVERY_MAX: Duration = Duration::from_secs(60);
 /// How long a whole cluster runs before the next fault.
@@ -19,7 +19,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug)]
 pub(crate) struct Call {
     pub(crate) began: Instant,
-    pub(crate) machine: Option<usize>,
+    /// The machine that the client would not leave if it were sick.
+    pub(crate) bound_to: Option<usize>,
     pub(crate) description: String,
 }
 
@@ -89,7 +90,7 @@ impl Liveness {
 fn stall(period: &Period, calls: &[Option<Call>], now: Instant) -> Option<Violation> {
     let stalled: Vec<_> =
         calls.iter().flatten().filter(|call| now > call.began.max(period.began) + STALL_MAX).collect();
-    let machines: BTreeSet<_> = stalled.iter().map(|call| call.machine).collect();
+    let machines: BTreeSet<_> = stalled.iter().map(|call| call.bound_to).collect();
     let is_excused = machines.is_empty() || period.victims.iter().any(|victim| machines == [Some(*victim)].into());
     (!is_excused).then(|| {
         let calls: Vec<_> = stalled.iter().map(|call| &*call.description).collect();
@@ -108,7 +109,7 @@ mod tests {
         let began = Instant::now();
         let period = Period { began, description: String::new(), victims: vec![1, 2], is_calm: false };
         let is_broken = |machines: &[usize], waited| {
-            let call = |machine: &usize| Some(Call { began, machine: Some(*machine), description: String::new() });
+            let call = |machine: &usize| Some(Call { began, bound_to: Some(*machine), description: String::new() });
             stall(&period, &machines.iter().map(call).collect::<Vec<_>>(), began + waited).is_some()
         };
         assert!(!is_broken(&[0, 1, 2], STALL_MAX) && !is_broken(&[2, 2], 2 * STALL_MAX));

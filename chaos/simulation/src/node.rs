@@ -1,13 +1,19 @@
 //! One process of a node: membership, coherence and the cache, put together as `forebay serve` does.
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    path::PathBuf,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
+use async_trait::async_trait;
 use forebay_cache::{
     CachedOptions, CachedSource, CachedVolume, ChunkService, ClusterContext, ClusterSource,
     handoff::{HandoffReceiver, hand_off},
 };
 use forebay_cluster::{
-    membership::{Cluster, NodeOptions},
+    membership::{Cluster, FileServers, NodeOptions},
     options::{ClusterConfig, Failover, Token},
 };
 use forebay_coherence::coherence::Coherence;
@@ -32,6 +38,19 @@ pub(crate) struct Node {
     pub(crate) coherence: Arc<Coherence>,
     pub(crate) volume: Arc<dyn Volume>,
     cache: Arc<Cache>,
+}
+
+struct Source(Arc<Upstream>);
+
+#[async_trait]
+impl FileServers for Source {
+    fn names(&self) -> BTreeSet<String> {
+        [EXPORT.1.to_owned()].into()
+    }
+
+    async fn answers(&self, _: &str, insists: bool) -> Option<bool> {
+        if self.0.down.load(Ordering::Relaxed) { Some(false) } else { insists.then_some(true) }
+    }
 }
 
 fn options(machine: usize, data_dir: PathBuf, may_vote: bool) -> NodeOptions {
@@ -63,6 +82,7 @@ impl Node {
         let options = options(wire.port.machine, data_dir, may_vote);
         let identity = |id| Identity { cluster: format!("{id}"), handle_key: [0; 16] };
         let cluster = Cluster::start_on(Arc::new(wire.clone()), options, identity).await.expect("a node starts");
+        cluster.watch_file_servers(Arc::new(Source(source.clone())));
         let (coherence, peers) = (Coherence::begin(&cluster), Arc::new(wire.clone()));
         let cache = Cache::open(CacheOptions::ram(CACHE_BYTES)).expect("a cache in RAM opens");
         let context = ClusterContext::new(ClusterSource::new(source, coherence.clone(), EXPORT), peers.clone());
@@ -78,6 +98,11 @@ impl Node {
 
     pub(crate) fn home(&self) -> Home {
         Home { node: self.cluster.me, epoch: self.cluster.epoch }
+    }
+
+    /// The result of `/healthz`.
+    pub(crate) fn is_healthy(&self) -> bool {
+        self.cluster.lease.borrow().is_some_and(|lease| lease.sent.elapsed() < lease.valid)
     }
 
     /// The steps of a drain that follow the migration of clients.

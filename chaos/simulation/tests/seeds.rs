@@ -2,8 +2,7 @@
 
 use std::{ops::Range, process::Command};
 
-/// The kinds of fault that the product survives.
-const TOLERATED: &str = "kill,replace,drain,isolate";
+const ALL: &str = "kill,replace,drain,drain-several,isolate,one-way,partial,stall-disk,cut-source";
 
 /// Returns the summary, and the violation if there is one.
 fn simulate(seed: u64, faults: &str, rounds: u32) -> (String, Option<String>) {
@@ -16,9 +15,9 @@ fn simulate(seed: u64, faults: &str, rounds: u32) -> (String, Option<String>) {
     (text.lines().next().unwrap_or_default().to_owned(), violation)
 }
 
-fn survive(seeds: Range<u64>) {
+fn survive(seeds: Range<u64>, faults: &str, rounds: u32) {
     for seed in seeds {
-        let (summary, violation) = simulate(seed, TOLERATED, 6);
+        let (summary, violation) = simulate(seed, faults, rounds);
         assert_eq!(violation, None);
         assert!(!summary.contains(", 0 "), "a rule was not exercised");
     }
@@ -26,38 +25,38 @@ fn survive(seeds: Range<u64>) {
 
 #[test]
 fn tolerated_faults_break_no_rule() {
-    survive(0..2);
+    survive(0..2, ALL, 6);
 }
 
 #[test]
 fn tolerated_faults_break_no_rule_with_many_seeds() {
-    survive(2..100);
+    survive(2..100, ALL, 6);
 }
 
 #[test]
 fn one_seed_gives_one_trace() {
-    let run = |seed| simulate(seed, "kill,replace,drain-several,one-way,partial,stall-disk,cut-source", 3);
+    let run = |seed| simulate(seed, ALL, 3);
     let first = run(1);
     assert_eq!(first, run(1));
     assert_ne!(first.0.split_once("trace"), run(2).0.split_once("trace"));
 }
 
-/// The product does not survive these faults yet (`docs/high-availability.md`). When it does, they belong in [`TOLERATED`].
-fn assert_found(fault: &str, is_it: impl Fn(&str) -> bool) {
-    assert!((0..40).any(|seed| simulate(seed, fault, 2).1.is_some_and(|it| it.starts_with("liveness") && is_it(&it))));
+#[test]
+fn draining_several_voters_keeps_the_quorum() {
+    survive(0..2, "drain-several", 3);
 }
 
 #[test]
-fn finds_that_draining_two_voters_loses_the_quorum() {
-    assert_found("drain-several", |it| it.contains("DrainSeveral") && !it.contains("learner"));
+fn node_without_the_source_stalls_no_client_that_can_move() {
+    survive(0..1, "cut-source", 3);
 }
 
 #[test]
-fn finds_that_a_node_without_the_source_stalls_the_clients_of_others() {
-    assert_found("cut-source", |it| it.contains("during CutSource"));
+fn partition_between_two_nodes_stalls_no_client_that_can_move() {
+    survive(0..1, "partial", 4);
 }
 
 #[test]
-fn finds_that_a_partition_between_two_followers_stalls_the_clients_of_both() {
-    assert_found("partial", |it| it.contains("during Partial") && !it.contains("leader"));
+fn hung_data_directory_stalls_no_client_that_can_move() {
+    survive(0..1, "stall-disk", 5);
 }

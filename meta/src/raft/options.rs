@@ -74,6 +74,8 @@ pub(super) fn config(options: &Options) -> Result<Config, String> {
         // Snapshots are triggered by applied bytes as well as by entry count: see `SnapshotAfter`.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: RETAINED_ENTRIES.min(options.snapshot_after.entries),
+        // A leader without a quorum pauses its heartbeats for the longest lease and election of any node.
+        quorum_loss_probe_interval: Some(millis(2 * (election + election_step * ELECTION_SLOTS as u32))),
         enable_pre_vote: Some(true),
         // Applied state is not synced, so a restarted leader must win a new election.
         enable_leader_restore: Some(false),

@@ -39,7 +39,8 @@ pub use locks::{
 };
 pub use nodes::{NODE_LEASE_MS, NODES_MAX, NodeDescription, NodeId, NodeRecord, NodeState, Nodes, RingRecord};
 pub use restore::{
-    EPOCHS_SKIPPED, FSIDS_SKIPPED, InvalidBackup, NODES_SKIPPED, Restore, RestoreMode, RestoreSummary, is_backed_up,
+    EPOCHS_SKIPPED, FSIDS_SKIPPED, Gaps, InvalidBackup, NODES_SKIPPED, Restore, RestoreMode, RestoreSummary,
+    is_backed_up,
 };
 use serde::{Deserialize, Serialize};
 pub use tables::{

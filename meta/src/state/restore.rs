@@ -60,6 +60,25 @@ pub enum RestoreMode {
     },
 }
 
+/// How many numbers a restore skips.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Gaps {
+    /// The factor for boot epochs and node IDs.
+    multiple: u32,
+    fsids: usize,
+}
+
+impl Gaps {
+    /// For a final backup, after which nothing was assigned. File system indices are too few to skip some each night.
+    pub const AFTER_FINAL: Self = Self { multiple: 1, fsids: 0 };
+
+    /// The usual gaps, once for this restore and once for each earlier one from the same state.
+    pub const fn times(multiple: u32) -> Self {
+        Self { multiple, fsids: FSIDS_SKIPPED.saturating_mul(multiple as usize) }
+    }
+}
+
 /// The reason why a backup cannot be restored.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidBackup {
@@ -93,6 +112,7 @@ pub struct RestoreSummary {
 #[derive(Debug)]
 pub struct Restore {
     mode: RestoreMode,
+    gaps: Gaps,
     /// Resident rows are loaded into this state to validate them.
     state: State,
     handles: u64,
@@ -104,8 +124,13 @@ pub struct Restore {
 
 impl Restore {
     pub fn new(mode: RestoreMode) -> Self {
+        Self::with_gaps(mode, Gaps::times(1))
+    }
+
+    pub(crate) fn with_gaps(mode: RestoreMode, gaps: Gaps) -> Self {
         Self {
             mode,
+            gaps,
             state: State::default(),
             handles: 0,
             secrets: BTreeMap::new(),
@@ -136,7 +161,8 @@ impl Restore {
             }
             Table::Facts if key == EPOCH => {
                 let epoch: u32 = decode_row(kind, value)?;
-                let epoch = epoch.checked_add(EPOCHS_SKIPPED).ok_or(InvalidBackup::Epochs)?;
+                let skipped = EPOCHS_SKIPPED.checked_mul(self.gaps.multiple);
+                let epoch = skipped.and_then(|skipped| epoch.checked_add(skipped)).ok_or(InvalidBackup::Epochs)?;
                 changes.put(kind, key, &epoch);
             }
             Table::Rings => {
@@ -171,7 +197,7 @@ impl Restore {
         let count = self.state.fsids.len();
         self.fsids = Some(count);
         let mut changes = Changes::default();
-        for index in count + 1..=(count + FSIDS_SKIPPED).min(FSIDS_MAX) {
+        for index in count + 1..=count.saturating_add(self.gaps.fsids).min(FSIDS_MAX) {
             changes.put(Table::Fsids, (index as u64).to_be_bytes(), &FsidKey::new("", index as u64));
         }
         let rows = changes.take();
@@ -189,6 +215,10 @@ impl Restore {
             }
             // The client's home is gone, so it may reclaim at any node.
             RestoreMode::Cluster { reclaim_ms, .. } => {
+                if record.home == Home::NONE {
+                    // A drain has released it. No node may adopt it now, because its locks are not restored.
+                    record.home.node = STANDALONE_ID;
+                }
                 record.reclaim_until_ms = Some(self.state.now_ms.saturating_add(*reclaim_ms));
             }
         }
@@ -205,7 +235,9 @@ impl Restore {
         let mut changes = Changes::default();
         let founder = match &self.mode {
             RestoreMode::Alone => STANDALONE_ID,
-            RestoreMode::Cluster { .. } => NodeId(self.last_node.saturating_add(NODES_SKIPPED)),
+            RestoreMode::Cluster { .. } => {
+                NodeId(self.last_node.saturating_add(NODES_SKIPPED * u64::from(self.gaps.multiple)))
+            }
         };
         if let RestoreMode::Cluster { public_key, secrets, .. } = &self.mode {
             for (name, secret) in secrets {

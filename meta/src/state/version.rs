@@ -41,6 +41,8 @@ pub enum Feature {
     FileIdentities,
     /// Access options for each client network, and the option `follow_clients`.
     ClientRules,
+    /// The last node marks its backup as final, and members look for a Raft group that has replaced theirs.
+    Generations,
 }
 
 impl Feature {
@@ -57,7 +59,7 @@ impl Feature {
             | Self::SharedSessions
             | Self::CacheJobs
             | Self::FloatingAddresses => 2,
-            Self::FileIdentities | Self::ClientRules => 3,
+            Self::FileIdentities | Self::ClientRules | Self::Generations => 3,
         }
     }
 }

@@ -154,6 +154,11 @@ impl CachedSource {
         &self.context.remote
     }
 
+    /// The source without the cache and the coherence protocol.
+    pub fn direct(&self) -> &Arc<dyn RemoteSource> {
+        self.cluster.as_ref().map_or(self.remote(), |cluster| cluster.source.direct())
+    }
+
     /// The chunk store.
     pub fn cache(&self) -> &Arc<Cache> {
         &self.data.cache

@@ -51,6 +51,8 @@ pub enum Topic {
     Addresses = 15,
     /// The expiry of cached metadata on all nodes.
     Expiry = 16,
+    /// Heartbeats that report what a node reaches, and the probes for that.
+    Health = 17,
 }
 
 /// Why a call returned no response.

@@ -67,6 +67,8 @@ use schema::{
     control_server::{Control as Service, ControlServer},
 };
 
+/// The refusal of a join request. Released nodes send this text.
+pub(crate) const JOIN_REJECTED: &str = "join request rejected; check the join token";
 const FRAME_MAX: usize = MESSAGE_MAX + 1024;
 /// TLS handshake timeout.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -439,7 +441,7 @@ impl Service for ControlService {
             Ok(payload) => Ok(Response::new(Envelope { topic: envelope.topic, payload, ..Envelope::default() })),
             Err(reason) => {
                 tracing::warn!(address = %auth.address, reason = reason.name(), "join request rejected");
-                self.refuse(reason, "join request rejected; check the join token")
+                self.refuse(reason, JOIN_REJECTED)
             }
         }
     }

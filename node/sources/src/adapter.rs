@@ -37,6 +37,13 @@ macro_rules! remote_source {
             impl RemoteSource for $source {
                 $($own)*
 
+                async fn answers(&self, insists: bool) -> Option<bool> {
+                    if self.engine.is_down() {
+                        return Some(false);
+                    }
+                    crate::rpc::path::answers(&self.engine.links(), insists, |link| self.engine.probe(link, std::time::Duration::ZERO)).await
+                }
+
                 fn load(&self) -> forebay_vfs::remote::SourceLoad {
                     forebay_vfs::remote::SourceLoad::new(self.engine.counters.shortest_rtt(), false)
                 }

@@ -104,12 +104,20 @@ pub(crate) struct ConnectionState {
     connections: AtomicU64,
     /// Why the last attempt to connect failed.
     error: Mutex<Option<String>>,
+    pub(crate) resolver: Arc<crate::resolve::Resolver>,
 }
 
 impl Default for ConnectionState {
     fn default() -> Self {
-        let (up, connections, error) = Default::default();
-        Self { shortest_rtt: AtomicU64::new(u64::MAX), up, connections, error }
+        let (up, connections, error, resolver) = Default::default();
+        Self { shortest_rtt: AtomicU64::new(u64::MAX), up, connections, error, resolver }
+    }
+}
+
+impl SourceCounters {
+    /// The resolver of the connection that these counters show.
+    pub(crate) fn resolver(&self) -> Arc<crate::resolve::Resolver> {
+        self.connection.read().resolver.clone()
     }
 }
 

@@ -357,6 +357,10 @@ impl RemoteSource for MeteredSource {
         self.inner().map_or(Health::Down, |inner| inner.health())
     }
 
+    async fn answers(&self, insists: bool) -> Option<bool> {
+        self.inner().ok()?.answers(insists).await
+    }
+
     fn load(&self) -> SourceLoad {
         let is_degraded = self.window.is_saturated() || self.health() == Health::Down;
         let (base, is_congested) = {

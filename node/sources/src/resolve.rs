@@ -1,6 +1,6 @@
 //! Opens TCP connections to sources: name resolution, reserved ports and socket options.
 //!
-//! Host names are not cached, because a source's address may change.
+//! A host name is resolved for each connection, because a source's address may change.
 
 use std::{
     io,
@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     net::{TcpSocket, TcpStream},
@@ -21,20 +22,40 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Reserved ports to try, because an earlier connection with the same address pair may still linger.
 const PORT_TRIES: usize = 8;
 
-/// Resolves a host. `preferred` comes first if it is still among the addresses.
-pub(crate) async fn addresses(host: &str, port: u16, preferred: Option<SocketAddr>) -> io::Result<Vec<SocketAddr>> {
-    let found = timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((host, port)))
-        .await
-        .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "name resolution timed out"))??;
-    let mut addresses: Vec<SocketAddr> = found.collect();
-    addresses.dedup();
-    if let Some(index) = addresses.iter().position(|address| Some(*address) == preferred) {
-        addresses.swap(0, index);
-    }
-    if addresses.is_empty() {
-        Err(io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address"))
-    } else {
+/// Resolves the host name of one file server.
+#[derive(Debug, Default)]
+pub(crate) struct Resolver {
+    last: Mutex<Vec<SocketAddr>>,
+}
+
+impl Resolver {
+    /// Returns the last known addresses if the name does not resolve. `preferred` comes first if it is among them.
+    pub(crate) async fn addresses(
+        &self,
+        host: &str,
+        port: u16,
+        preferred: Option<SocketAddr>,
+    ) -> io::Result<Vec<SocketAddr>> {
+        let found = timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((host, port))).await;
+        let found = found.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "name resolution timed out")));
+        let mut addresses = self.or_last(found.map(Iterator::collect), port)?;
+        if let Some(index) = addresses.iter().position(|address| Some(*address) == preferred) {
+            addresses.swap(0, index);
+        }
         Ok(addresses)
+    }
+
+    fn or_last(&self, found: io::Result<Vec<SocketAddr>>, port: u16) -> io::Result<Vec<SocketAddr>> {
+        let mut last = self.last.lock();
+        match found {
+            Ok(found) if !found.is_empty() => *last = found,
+            _ if !last.is_empty() => {}
+            Ok(_) => return Err(io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address")),
+            Err(error) => return Err(error),
+        }
+        last.dedup();
+        last.iter_mut().for_each(|address| address.set_port(port));
+        Ok(last.clone())
     }
 }
 
@@ -88,11 +109,23 @@ fn reserved_socket(address: SocketAddr) -> Option<TcpSocket> {
 mod tests {
     use super::*;
 
+    #[test]
+    fn last_addresses_outlast_an_outage_of_the_name_service() {
+        let (resolver, at) = (Resolver::default(), |host, port| vec![SocketAddr::from(([10, 0, 0, host], port))]);
+        let outage = || Err(io::ErrorKind::TimedOut.into());
+        assert!(resolver.or_last(outage(), 111).is_err());
+        for host in [1, 2] {
+            assert_eq!(resolver.or_last(Ok(at(host, 111)), 111).unwrap(), at(host, 111));
+            assert_eq!(resolver.or_last(outage(), 2049).unwrap(), at(host, 2049));
+            assert_eq!(resolver.or_last(Ok(Vec::new()), 2049).unwrap(), at(host, 2049));
+        }
+    }
+
     #[tokio::test]
     async fn connection_uses_a_reserved_port_if_permitted() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let found = addresses("127.0.0.1", address.port(), None).await.unwrap();
+        let found = Resolver::default().addresses("127.0.0.1", address.port(), None).await.unwrap();
         assert_eq!(found, [address]);
         let stream = connect(address, true, Duration::from_secs(5)).await.unwrap();
         let port = stream.local_addr().unwrap().port();

@@ -27,6 +27,7 @@ mod peer_handler;
 pub(crate) mod problems;
 mod process_metrics;
 pub(crate) mod query;
+pub(crate) mod recover;
 pub(crate) mod refresh;
 mod remote_jobs;
 pub(crate) mod starting;
@@ -151,6 +152,11 @@ pub struct ExportStatus {
 
 /// Serves until `stop`.
 pub async fn serve(listener: TcpListener, state: AdminState, stop: CancellationToken) {
+    serve_with(listener, state, Router::new(), stop).await;
+}
+
+/// As [`serve`], with further routes.
+pub(crate) async fn serve_with(listener: TcpListener, state: AdminState, routes: Router, stop: CancellationToken) {
     let is_exposed = listener.local_addr().is_ok_and(|address| !address.ip().to_canonical().is_loopback());
     state.health.set_admin_exposed(is_exposed);
     if is_exposed && !state.access.takes_token() {
@@ -190,6 +196,7 @@ pub async fn serve(listener: TcpListener, state: AdminState, stop: CancellationT
         .merge(cache_routes::routes(queries.clone()))
         .merge(refresh::routes(queries.clone()))
         .merge(operations)
+        .merge(routes)
         .layer(axum::middleware::from_fn(audit::log));
     let service = axum::serve(listener, router.into_make_service_with_connect_info::<SocketAddr>())
         .with_graceful_shutdown({
@@ -226,6 +233,9 @@ async fn health(State(state): State<AdminState>) -> (StatusCode, &'static str) {
     match (state.health.check(has_lease), has_lease) {
         (true, _) => (StatusCode::OK, "serving\n"),
         (false, true) => (StatusCode::SERVICE_UNAVAILABLE, "draining\n"),
+        _ if state.cluster.as_ref().is_some_and(|cluster| cluster.quarantined().contains_key(&cluster.me)) => {
+            (StatusCode::SERVICE_UNAVAILABLE, "in quarantine; see `forebay status`\n")
+        }
         (false, false) => (StatusCode::SERVICE_UNAVAILABLE, "cut off from the other nodes\n"),
     }
 }

@@ -3,34 +3,26 @@
 //! A backup gets its final name only once it is completely on stable storage. The latest few backups of this cluster
 //! are retained, and those of other clusters are never touched.
 
-use std::{
-    fs, io,
-    ops::ControlFlow,
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
-    path::{Path, PathBuf},
-    sync::Arc,
+use std::{io, path::PathBuf, sync::Arc};
+
+use forebay_cache::CachedSource;
+
+use super::{
+    folder::{Folder, Pieces, found},
+    format::Header,
 };
 
-use bytes::Bytes;
-use forebay_cache::{CachedFile, CachedSource};
-use forebay_proto::limits::IO_MAX;
-use forebay_server::files::HIDDEN_DIRECTORY;
-use forebay_vfs::{
-    Credentials, DirectoryEntry, FileKind, NewObject, SetAttributes, SourceError,
-    volume::{ListLimits, Object},
+/// The name of [`super::HIDDEN_DIRECTORY`].
+pub(crate) const HIDDEN: &str = match std::str::from_utf8(super::HIDDEN_DIRECTORY) {
+    Ok(name) => name,
+    Err(_) => panic!("the name is ASCII"),
 };
-use tokio::sync::mpsc;
-
-use super::format::Header;
-
 /// Backups retained per destination. The older ones are a fallback if a failing source truncates the latest.
 const RETAINED_BACKUPS: usize = 3;
 const PREFIX: &str = "plane-";
 const SUFFIX: &str = ".copy";
 /// Suffix of incomplete backups. Their names are random, so two nodes that both act as leader never share a file.
 const UNFINISHED: &str = ".new";
-/// Maximum number of directory entries examined. Only nodes create files there.
-const NAMES_MAX: usize = 4_096;
 
 #[derive(Debug)]
 pub enum Destination {
@@ -40,11 +32,8 @@ pub enum Destination {
     Export(Arc<CachedSource>),
 }
 
-/// A backup as a stream of pieces. An error item means that it is incomplete.
-pub type Pieces = mpsc::Receiver<Result<Vec<u8>, String>>;
-
 /// The file name of a backup. Names sort chronologically.
-fn name(header: &Header) -> String {
+pub(crate) fn name(header: &Header) -> String {
     format!("{PREFIX}{:015}-{}{SUFFIX}", header.made_ms, header.cluster)
 }
 
@@ -92,194 +81,96 @@ impl Destination {
         }
     }
 
-    /// Writes a backup with this header, and returns its size in bytes.
-    ///
-    /// # Errors
-    /// A message for the operator.
-    pub async fn write(&self, header: &Header, pieces: Pieces) -> Result<u64, String> {
-        match self {
-            Self::Directory(path) => {
-                let (path, header) = (path.clone(), header.clone());
-                let written = tokio::task::spawn_blocking(move || write_local(&path, &header, pieces)).await;
-                written.map_err(|error| error.to_string())?
+    /// Opens the directory, and creates it if it is missing.
+    pub(crate) async fn open(&self) -> Result<Folder, String> {
+        let folder = match self {
+            Self::Directory(path) => Folder::local(path.clone(), true).await,
+            Self::Export(source) => {
+                async { Folder::root_of(source.direct().clone()).await?.child(HIDDEN, true).await }.await
             }
-            Self::Export(source) => Remote::new(source).write(header, pieces).await,
+        };
+        folder.map_err(|error| self.describe(&error))
+    }
+
+    /// A message for the operator.
+    pub(crate) fn describe(&self, error: &io::Error) -> String {
+        match (self, error.raw_os_error()) {
+            (Self::Directory(path), _) => format!("{}: {error}", path.display()),
+            (_, Some(libc::EACCES | libc::EPERM)) => format!(
+                "{HIDDEN}: the source denies access to root. Stop squashing root for this node (if the source is a \
+                 Forebay node, also set backup=visible there), use --backup-to DIR, or set backup=off on the export"
+            ),
+            (_, Some(libc::EROFS)) => format!("{HIDDEN}: the source is read-only; set ro or backup=off on the export"),
+            _ => format!("{HIDDEN}: {error}"),
         }
     }
 }
 
-fn write_local(directory: &Path, header: &Header, mut pieces: Pieces) -> Result<u64, String> {
-    let describe = |error: io::Error| format!("{}: {error}", directory.display());
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(describe)?;
-    // Never follow a symbolic link. A client may have created one in the export before the name was hidden.
-    if !fs::symlink_metadata(directory).map_err(describe)?.is_dir() {
-        return Err(format!("{} is a symbolic link", directory.display()));
-    }
-    let unfinished = directory.join(unfinished_name(header));
-    let written = (|| {
-        let mut file =
-            fs::File::options().create_new(true).write(true).mode(0o600).open(&unfinished).map_err(describe)?;
-        let mut bytes = 0;
-        while let Some(piece) = pieces.blocking_recv() {
-            let piece = piece?;
-            io::Write::write_all(&mut file, &piece).map_err(describe)?;
-            bytes += piece.len() as u64;
-        }
-        file.sync_all().map_err(describe)?;
-        fs::rename(&unfinished, directory.join(name(header))).map_err(describe)?;
-        fs::File::open(directory).and_then(|directory| directory.sync_all()).map_err(describe)?;
-        Ok(bytes)
-    })();
+/// Writes a backup with this header, removes outdated ones, and returns its size in bytes.
+pub(crate) async fn store(folder: &Folder, header: &Header, pieces: Pieces) -> io::Result<u64> {
+    let unfinished = unfinished_name(header);
+    let written = async {
+        let bytes = folder.create(&unfinished, pieces).await?;
+        folder.rename(&unfinished, &name(header)).await.map(|()| bytes)
+    };
+    let written = written.await;
     if written.is_err() {
         // If this fails, the next successful backup removes the file.
-        drop(fs::remove_file(&unfinished));
+        drop(folder.remove(&unfinished).await);
         return written;
     }
-    let entries = fs::read_dir(directory).map_err(describe)?.take(NAMES_MAX).filter_map(Result::ok);
-    let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-    let is_ours = |name: &String| match owner(name, &header.cluster) {
-        Owner::ThisCluster => true,
-        Owner::Other => false,
-        Owner::Unknown => {
-            let file = fs::File::options()
-                .read(true)
-                .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
-                .open(directory.join(name));
-            file.is_ok_and(|file| Header::read(file).is_ok_and(|other| other.cluster == header.cluster))
-        }
-    };
-    for old in outdated(names.filter(is_ours).collect()) {
-        if let Err(error) = fs::remove_file(directory.join(&old)) {
+    let mut ours = Vec::new();
+    for name in folder.names().await? {
+        let is_ours = match owner(&name, &header.cluster) {
+            Owner::ThisCluster => true,
+            Owner::Other => false,
+            Owner::Unknown => matches!(read_header(folder, &name).await, Ok(Some(it)) if it.cluster == header.cluster),
+        };
+        ours.extend(is_ours.then_some(name));
+    }
+    for old in outdated(ours) {
+        if let Err(error) = folder.remove(&old).await {
             tracing::warn!(old, %error, "cannot remove an old backup");
         }
     }
     written
 }
 
-/// The hidden directory of a remote export, accessed as root.
-struct Remote<'a> {
-    source: &'a Arc<CachedSource>,
-    user: Credentials,
+/// `None`: the file is gone, or is not a backup.
+pub(crate) async fn read_header(folder: &Folder, name: &str) -> io::Result<Option<Header>> {
+    let preamble = found(folder.read(name, 0, Header::BYTES_MAX as u32).await)?;
+    Ok(preamble.and_then(|preamble| Header::read(&preamble[..]).ok()))
 }
 
-fn describe(what: &str) -> impl Fn(SourceError) -> String + '_ {
-    move |error| match error {
-        SourceError::Errno(libc::EACCES | libc::EPERM) => format!(
-            "{what}: the source denies access to root. Stop squashing root for this node (if the source is a Forebay \
-             node, also set backup=visible there), use --backup-to DIR, or set backup=off on the export"
-        ),
-        SourceError::Errno(libc::EROFS) => {
-            format!("{what}: the source is read-only; set ro or backup=off on the export")
-        }
-        SourceError::Errno(errno) => format!("{what}: {}", io::Error::from_raw_os_error(errno)),
-        other => format!("{what}: {other}"),
-    }
+/// The time and the cluster ID of each backup, according to its name. The newest comes first.
+pub(crate) async fn list(folder: &Folder) -> io::Result<Vec<Header>> {
+    let parse = |name: &String| {
+        let (time, cluster) = name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?.split_once('-')?;
+        Some(Header { cluster: cluster.to_owned(), name: String::new(), made_ms: time.parse().ok()? })
+    };
+    let mut backups: Vec<Header> = folder.names().await?.iter().filter_map(parse).collect();
+    backups.sort_by_key(|backup| std::cmp::Reverse(backup.made_ms));
+    Ok(backups)
 }
 
-impl<'a> Remote<'a> {
-    fn new(source: &'a Arc<CachedSource>) -> Self {
-        Self { source, user: Credentials { uid: 0, gid: 0, groups: Arc::from([]) } }
-    }
-
-    async fn directory(&self) -> Result<Arc<CachedFile>, String> {
-        let (source, user) = (self.source, &self.user);
-        let root = source.root(user).await.map_err(describe("cannot access the export's root"))?;
-        match source.lookup(user, &root, HIDDEN_DIRECTORY).await {
-            Ok(found) if found.kind() == FileKind::Directory => return Ok(found),
-            Ok(_) => return Err(".forebay exists and is not a directory".into()),
-            Err(SourceError::Errno(libc::ENOENT)) => {}
-            Err(error) => return Err(describe("cannot look up .forebay")(error)),
-        }
-        let set = SetAttributes { mode: Some(0o700), ..SetAttributes::default() };
-        let created = source.make(user, &root, HIDDEN_DIRECTORY, &NewObject::Directory, &set).await;
-        created.map(|(directory, _)| directory).map_err(describe("cannot create .forebay"))
-    }
-
-    async fn write(&self, header: &Header, pieces: Pieces) -> Result<u64, String> {
-        let directory = self.directory().await?;
-        let unfinished = unfinished_name(header);
-        let written = match self.fill(&directory, &unfinished, pieces).await {
-            Ok(bytes) => {
-                let (from, to) = ((&directory, unfinished.as_bytes()), name(header));
-                let renamed = self.source.rename(&self.user, from, (&directory, to.as_bytes()), None).await;
-                renamed.map(|_| bytes).map_err(describe("cannot rename the backup file"))
-            }
-            Err(error) => Err(error),
-        };
-        if written.is_err() {
-            drop(self.source.remove(&self.user, &directory, unfinished.as_bytes(), false).await);
-            return written;
-        }
-        let mut ours = Vec::new();
-        for name in self.names(&directory).await? {
-            let is_ours = match owner(&name, &header.cluster) {
-                Owner::ThisCluster => true,
-                Owner::Other => false,
-                Owner::Unknown => {
-                    self.read_header(&directory, &name).await.is_some_and(|other| other.cluster == header.cluster)
-                }
-            };
-            ours.extend(is_ours.then_some(name));
-        }
-        for old in outdated(ours) {
-            if let Err(error) = self.source.remove(&self.user, &directory, old.as_bytes(), false).await {
-                tracing::warn!(old, %error, "cannot remove an old backup");
-            }
-        }
-        written
-    }
-
-    async fn fill(&self, directory: &Arc<CachedFile>, name: &str, mut pieces: Pieces) -> Result<u64, String> {
-        let set = SetAttributes { mode: Some(0o600), ..SetAttributes::default() };
-        let created = self.source.create(&self.user, directory, name.as_bytes(), true, &set).await;
-        let (file, ..) = created.map_err(describe("cannot create the backup file"))?;
-        let mut offset = 0;
-        while let Some(piece) = pieces.recv().await {
-            let mut rest = Bytes::from(piece?);
-            while !rest.is_empty() {
-                let part = rest.slice(..rest.len().min(IO_MAX as usize));
-                // Use stable writes, so that data lost between WRITE and COMMIT never has to be resent.
-                let written = self.source.write(&self.user, &file, offset, part, true).await;
-                let written = written.map_err(describe("cannot write the backup file"))?;
-                if written.count == 0 || !written.stable {
-                    return Err("the source wrote no data, or did not commit it to stable storage".into());
-                }
-                offset += written.count;
-                rest = rest.slice((written.count as usize).min(rest.len())..);
-            }
-        }
-        Ok(offset)
-    }
-
-    async fn read_header(&self, directory: &Arc<CachedFile>, name: &str) -> Option<Header> {
-        let file = self.source.lookup(&self.user, directory, name.as_bytes()).await.ok()?;
-        let (preamble, _) = self.source.read(&self.user, &file, 0, Header::BYTES_MAX).await.ok()?;
-        Header::read(&preamble[..]).ok()
-    }
-
-    async fn names(&self, directory: &Arc<CachedFile>) -> Result<Vec<String>, String> {
-        let mut names = Vec::new();
-        let mut cookie = 0;
-        loop {
-            let from = cookie;
-            let mut sink = |entry: DirectoryEntry<Arc<dyn Object>>| {
-                cookie = entry.cookie;
-                names.extend(std::str::from_utf8(&entry.name).ok().map(str::to_owned));
-                ControlFlow::Continue(())
-            };
-            let limits = ListLimits { entries: NAMES_MAX, bytes: 64 << 10 };
-            let read = self.source.read_directory(&self.user, directory, from, limits, false, &mut sink);
-            let eof = read.await.map_err(describe("cannot list .forebay"))?;
-            if eof || cookie == from || names.len() >= NAMES_MAX {
-                return Ok(names);
-            }
-        }
-    }
+/// The time for a new backup. It is later than that of all others, even if a clock is wrong.
+pub(crate) async fn next_time(folder: &Folder, wall_ms: u64) -> io::Result<u64> {
+    Ok(list(folder).await?.first().map_or(wall_ms, |newest| wall_ms.max(newest.made_ms.saturating_add(1))))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
+    use tokio::sync::mpsc;
+
     use super::*;
+
+    impl Destination {
+        async fn write(&self, header: &Header, pieces: Pieces) -> Result<u64, String> {
+            store(&self.open().await?, header, pieces).await.map_err(|error| error.to_string())
+        }
+    }
 
     fn pieces(all: Vec<Result<Vec<u8>, String>>) -> Pieces {
         let (sender, receiver) = mpsc::channel(all.len().max(1));
@@ -322,6 +213,8 @@ mod tests {
         fs::write(home.path().join("copies/other"), "unrelated").unwrap();
         destination.write(&header(OURS, 7), pieces(vec![Ok(vec![0; 9])])).await.unwrap();
         assert_eq!(names(), ["other".to_owned(), ours(4), ours(5), ours(7)]);
+        let folder = destination.open().await.unwrap();
+        assert_eq!((next_time(&folder, 2).await.unwrap(), next_time(&folder, 9).await.unwrap()), (8, 9));
         let unwritable = Destination::Directory("/proc/nowhere".into());
         assert!(unwritable.write(&header(OURS, 1), pieces(vec![])).await.unwrap_err().contains("/proc/nowhere"));
     }

@@ -3,8 +3,11 @@
 //! Backups go to the sources and to directories that operators choose. The metadata store decides what they contain.
 //! Only a backup's header leaves the process unencrypted, and no backup contains the recovery key.
 
-mod destination;
+pub(crate) mod data_dir;
+pub(crate) mod destination;
+pub(crate) mod folder;
 pub mod format;
+pub(crate) mod generations;
 pub mod restore;
 pub mod scheduler;
 

@@ -11,6 +11,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use bytes::Bytes;
 use forebay_cluster::{
     identity::{ClusterAuthority, IdentityError},
     join::{AUTHORITY_CERTIFICATE, AUTHORITY_KEY, JoinError, Membership, MembershipFiles, unix_seconds},
@@ -18,13 +19,15 @@ use forebay_cluster::{
 use forebay_meta::{
     MetadataStore,
     backup::{self, StoreRestoreError},
-    state::{RestoreMode, RestoreSummary},
+    state::{Gaps, RestoreMode, RestoreSummary},
 };
 use forebay_proto::cluster::ClusterId;
 
 use super::{
     RecoveryKey,
+    data_dir::{self, Claim, DataDir, PARTS},
     format::{Decryptor, FormatError, Header},
+    generations::Claimant,
 };
 
 /// The staging subdirectory.
@@ -65,7 +68,7 @@ pub fn restore(
     backup: impl Read,
     key: &RecoveryKey,
 ) -> Result<(Header, RestoreSummary), RestoreError> {
-    for used in ["plane", "cluster"] {
+    for used in PARTS {
         if data_dir.join(used).exists() {
             return Err(RestoreError::Used(data_dir.to_owned(), used));
         }
@@ -74,9 +77,11 @@ pub fn restore(
     let header = decryptor.header().clone();
     let restoring = data_dir.join(RESTORING);
     remove(&restoring)?;
-    let result = build(&restoring, name, reclaim, &mut decryptor).and_then(|restored| {
+    let (name, cluster) = (name.map(str::to_owned), header.cluster.clone());
+    let plan = Plan { name, cluster, reclaim, gaps: Gaps::times(1), claims_at: None };
+    let result = build_from_backup(&restoring, &plan, &mut decryptor).and_then(|restored| {
         // Move the metadata store first: a node with a membership but no store would wait for its peers forever.
-        for part in ["plane", "cluster"] {
+        for part in PARTS {
             let from = restoring.join(part);
             if from.exists() {
                 fs::rename(&from, data_dir.join(part)).map_err(|error| RestoreError::Io(from, error))?;
@@ -91,19 +96,26 @@ pub fn restore(
 }
 
 fn remove(path: &Path) -> Result<(), RestoreError> {
-    match fs::remove_dir_all(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(RestoreError::Io(path.to_owned(), error)),
-        _ => Ok(()),
-    }
+    data_dir::remove(path).map_err(|error| RestoreError::Io(path.to_owned(), error))
 }
 
-fn build<R: Read>(
+/// What to make of a backup or a replica.
+#[derive(Clone, Debug)]
+pub(crate) struct Plan {
+    /// The cluster's name, or `None` for a standalone node.
+    pub(crate) name: Option<String>,
+    pub(crate) cluster: String,
+    pub(crate) reclaim: Duration,
+    pub(crate) gaps: Gaps,
+    /// See [`Claim::at`].
+    pub(crate) claims_at: Option<(String, u64)>,
+}
+
+pub(crate) fn build_from_backup<R: Read>(
     directory: &Path,
-    name: Option<&str>,
-    reclaim: Duration,
+    plan: &Plan,
     decryptor: &mut Decryptor<R>,
 ) -> Result<RestoreSummary, RestoreError> {
-    let cluster = decryptor.header().cluster.clone();
     let mut format_error = None;
     let next = || {
         decryptor.next_chunk().map_err(|error| {
@@ -112,11 +124,18 @@ fn build<R: Read>(
             io_error
         })
     };
-    let Some(name) = name else {
-        let restored = backup::restore(directory, RestoreMode::Alone, next);
-        return restored.map_err(|error| format_error.map_or(error.into(), Into::into));
-    };
-    let cluster: uuid::Uuid = cluster.parse().map_err(|_| RestoreError::Cluster(cluster))?;
+    let restored = build(directory, plan, next);
+    restored.map_err(|error| format_error.map_or(error, Into::into))
+}
+
+/// Builds a data directory from the chunks that `next` yields. Blocks.
+pub(crate) fn build(
+    directory: &Path,
+    plan: &Plan,
+    next: impl FnMut() -> io::Result<Option<Bytes>>,
+) -> Result<RestoreSummary, RestoreError> {
+    let Some(name) = &plan.name else { return Ok(backup::restore(directory, RestoreMode::Alone, next)?) };
+    let cluster: uuid::Uuid = plan.cluster.parse().map_err(|_| RestoreError::Cluster(plan.cluster.clone()))?;
     let id = ClusterId(cluster.into_bytes());
     let files = MembershipFiles::open(directory)?;
     let node_key = files.key()?;
@@ -125,12 +144,11 @@ fn build<R: Read>(
         (AUTHORITY_KEY.to_owned(), authority.secret_key()),
         (AUTHORITY_CERTIFICATE.to_owned(), authority.certificate().to_vec()),
     ];
-    let reclaim_ms = u64::try_from(reclaim.as_millis()).unwrap_or(u64::MAX);
+    let reclaim_ms = u64::try_from(plan.reclaim.as_millis()).unwrap_or(u64::MAX);
     let mode = RestoreMode::Cluster { public_key: node_key.public_key().to_vec(), secrets, reclaim_ms };
-    let restored = backup::restore(directory, mode, next);
-    let restored = restored.map_err(|error| format_error.map_or(RestoreError::from(error), Into::into))?;
+    let restored = backup::restore_with_gaps(directory, mode, plan.gaps, next)?;
     let certificate = authority.issue(restored.founder, node_key.public_key(), SystemTime::now())?;
-    files.save(&Membership {
+    let membership = Membership {
         name: name.to_owned(),
         cluster,
         node: restored.founder.0,
@@ -139,7 +157,12 @@ fn build<R: Read>(
         issued: unix_seconds(SystemTime::now()),
         begins_with: None,
         known: BTreeMap::new(),
-    })?;
+    };
+    files.save(&membership)?;
+    let claim =
+        Claim { cluster: plan.cluster.clone(), claimant: Claimant::of(&membership), at: plan.claims_at.clone() };
+    let recorded = DataDir(directory.to_owned()).set_claim(Some(&claim));
+    recorded.map_err(|error| RestoreError::Io(directory.to_owned(), error))?;
     debug_assert!(MetadataStore::exists(directory));
     Ok(restored)
 }

@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
+    io,
     path::PathBuf,
     sync::Arc,
     time::{Duration, Instant, SystemTime},
@@ -17,7 +18,8 @@ use tokio::sync::mpsc;
 
 use super::{
     OMITTED_SECRETS, RecoveryKey,
-    destination::{Destination, Pieces},
+    destination::{self, Destination},
+    folder::{Folder, Pieces},
     format::{Encryptor, Header},
 };
 
@@ -52,6 +54,13 @@ impl BackupProducer {
     /// The metadata store cannot be read, or encryption failed.
     pub async fn backup(&self, created_ms: u64) -> Result<Pieces, String> {
         self.backup_with(&self.header(created_ms)?).await
+    }
+
+    /// Writes a backup of the current state. Returns its header and its size in bytes.
+    pub(crate) async fn write_to(&self, folder: &Folder) -> io::Result<(Header, u64)> {
+        let header = self.header(destination::next_time(folder, wall_ms()).await?).map_err(io::Error::other)?;
+        let pieces = self.backup_with(&header).await.map_err(io::Error::other)?;
+        destination::store(folder, &header, pieces).await.map(|bytes| (header, bytes))
     }
 
     /// The header for a backup made at `made_ms`.
@@ -201,8 +210,8 @@ impl BackupScheduler {
             // Confirm that the state is current, so that a deposed leader does not write an outdated backup.
             let confirmed = self.producer.metadata.catch_up().await;
             confirmed.map_err(|error| error.to_string())?;
-            let header = self.producer.header(created_ms)?;
-            target.destination.write(&header, self.producer.backup_with(&header).await?).await
+            let written = self.producer.write_to(&target.destination.open().await?).await;
+            written.map(|(_, bytes)| bytes).map_err(|error| target.destination.describe(&error))
         };
         let written = written.await;
         let elapsed = started.elapsed();

@@ -20,6 +20,7 @@ mod node;
 mod nodes;
 mod pin;
 mod probe;
+mod recover;
 mod refresh;
 mod reload;
 mod serve;
@@ -105,6 +106,8 @@ pub enum Command {
     Addresses(addresses::Arguments),
     /// Make all nodes see changes that were made at the file server.
     Refresh(refresh::Arguments),
+    /// Continue a cluster that has lost its quorum for good.
+    Recover(recover::Arguments),
 }
 
 /// Runs a command.
@@ -133,6 +136,7 @@ pub fn main(command: Command) -> ExitCode {
         Command::Addresses(arguments) => addresses::run(&arguments),
         Command::Backup(arguments) => backup::backup(&arguments),
         Command::Restore(arguments) => backup::restore(&arguments),
+        Command::Recover(arguments) => recover::run(&arguments),
         Command::Demo(arguments) => demo::run(&arguments),
         Command::Completions(arguments) => files::completions(&arguments),
         Command::ManPages(arguments) => files::man_pages(&arguments),

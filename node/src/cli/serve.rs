@@ -18,6 +18,7 @@ use crate::{
         TlsFlags, TraceFlags, check,
     },
     fleet::Fleet,
+    recovery::Restart,
     run, source,
 };
 
@@ -273,6 +274,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     runtime.shutdown_timeout(std::time::Duration::from_millis(500));
     result.map_err(|error| match error.downcast_ref() {
         Some(JoinError::Forgotten(_)) => restart(&error),
+        _ if error.is::<Restart>() => restart(&error),
         _ => error,
     })
 }
@@ -354,10 +356,13 @@ async fn serve(
         tracing::info!("instance is terminating before the node has joined the cluster");
         return finish_lifecycle(fleet, &mut terminate, &mut interrupt).await;
     };
-    let (health, cluster) = (node.health.clone(), node.cluster.clone());
+    let (health, member) = (node.health.clone(), node.cluster.clone().zip(node.recovery.clone()));
     let removed = async {
-        match &cluster {
-            Some(cluster) => cluster.until_removed().await,
+        match &member {
+            Some((cluster, recovery)) => tokio::select! {
+                removed = cluster.until_removed() => anyhow::Error::from(removed),
+                restart = Box::pin(recovery.watch()) => restart.into(),
+            },
             None => std::future::pending().await,
         }
     };
@@ -376,7 +381,7 @@ async fn serve(
         left = until_terminating(fleet.as_ref()) => if let Some(left) = left { node.limit_drain(left) },
         removed = removed => {
             node.close_metadata().await;
-            return Err(removed.into());
+            return Err(removed);
         }
         reason = node.failed() => {
             node.close_metadata().await;

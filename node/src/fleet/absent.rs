@@ -53,7 +53,7 @@ impl Fleet {
         match *self {}
     }
 
-    pub(crate) async fn lacks_address(&self, _address: IpAddr) -> bool {
+    pub(crate) async fn has_address(&self, _address: IpAddr) -> Option<bool> {
         match *self {}
     }
 

@@ -87,9 +87,9 @@ impl Fleet {
         self.controller.assign_address(address).await.map_err(|failure| format!("AssignPrivateIpAddresses: {failure}"))
     }
 
-    /// Whether this instance is known not to have an address.
-    pub(crate) async fn lacks_address(&self, address: IpAddr) -> bool {
-        self.controller.addresses().await.is_ok_and(|addresses| !addresses.contains(&address))
+    /// Whether this instance has an address, if the instance metadata service responds.
+    pub(crate) async fn has_address(&self, address: IpAddr) -> Option<bool> {
+        self.controller.addresses().await.ok().map(|addresses| addresses.contains(&address))
     }
 
     pub fn status(&self) -> FleetStatus {
@@ -130,6 +130,17 @@ impl Seeds for GroupSeeds {
     fn is_one_each(&self) -> bool {
         true
     }
+
+    fn in_service(&self) -> Vec<String> {
+        self.controller.in_service().into_iter().map(|host| format!("{host}:{}", self.port)).collect()
+    }
+}
+
+/// The bytes that the busiest network interface has sent, by the text of `/proc/net/dev`. Chunks for peers use up an
+/// instance's bandwidth just as replies to clients do.
+fn sent_by_interface(table: &str) -> u64 {
+    let rows = table.lines().filter_map(|line| line.split_once(':')).filter(|(name, _)| name.trim() != "lo");
+    rows.filter_map(|(_, counters)| counters.split_whitespace().nth(8)?.parse().ok()).max().unwrap_or(0)
 }
 
 impl Node for MonitoredNode {
@@ -147,16 +158,30 @@ impl Node for MonitoredNode {
         let min = |values: &mut dyn Iterator<Item = f64>| values.reduce(f64::min);
         let nodes = self.cluster.as_ref().and_then(|cluster| cluster.view.borrow().clone());
         let nodes = nodes.map_or(1, |view| view.nodes.values().filter(|node| node.state != NodeState::Lost).count());
+        let is_quarantined = self.cluster.as_ref().is_some_and(|it| it.quarantined().contains_key(&it.me));
+        let interfaces = std::fs::read_to_string("/proc/net/dev").unwrap_or_default();
         MetricSample {
             connections: metrics.connections.now() as f64,
-            sent_bytes: metrics.sent_bytes.sum() as f64,
+            sent_bytes: metrics.sent_bytes.sum().max(sent_by_interface(&interfaces)) as f64,
             hits: cache.as_ref().map_or(0.0, |cache| (cache.ram.hits + cache.nvme.hits) as f64),
             misses: cache.as_ref().map_or(0.0, |cache| cache.misses as f64),
             budget_slope: min(&mut budgets.iter().map(|budget| budget.slope)),
             budget_hours: min(&mut budgets.iter().filter_map(|budget| budget.hours_to_empty)),
-            // A departing node gives up its lease, which does not mean that the quorum is lost.
-            has_quorum: self.server.may_mutate() || self.server.is_draining(),
+            // A departing or quarantined node has no lease, which does not mean that the quorum is lost.
+            has_quorum: self.server.may_mutate() || self.server.is_draining() || is_quarantined,
             nodes: nodes as f64,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn throughput_is_what_the_busiest_interface_sends() {
+        let table = "Inter-|   Receive |  Transmit\n face |bytes packets\n    lo: 900 1 0 0 0 0 0 0 900 1 0 0 0 0 0 0\n  \
+            ens5:800 1 0 0 0 0 0 0 353 1 0 0 0 0 0 0\n  ens6: 5 1 0 0 0 0 0 0 7 1 0 0 0 0 0 0\n";
+        assert_eq!((sent_by_interface(table), sent_by_interface("")), (353, 0));
     }
 }

@@ -77,7 +77,7 @@ impl Holder {
             outcome = self.hold(tenure, &endpoint, &mut releases, &stop) => outcome,
             never = self.track_peers(inherited, &endpoint) => match never {},
             never = self.claim() => match never {},
-            failure = self.verify_on_ec2() => Err(failure),
+            never = self.verify_on_ec2() => match never {},
         };
         let endpoint = endpoint.into_inner();
         if matches!(outcome, Ok(Some(_))) {
@@ -107,7 +107,11 @@ impl Holder {
         };
         if let Some(fleet) = cx.ec2() {
             // This comes first, so that the former holder continues to serve if EC2 refuses.
-            self.assign_on_ec2(fleet).await?;
+            match self.assign_on_ec2(fleet).await {
+                // The VPC routes it here already, as after a restart.
+                Err(Failure::Local(_)) if fleet.has_address(address).await == Some(true) => {}
+                result => result?,
+            }
         } else if assignment.holder.is_none() {
             for _ in 0..3 {
                 cx.network.broadcast(Sighting::Probe, self.link, address);
@@ -237,16 +241,17 @@ impl Holder {
         }
     }
 
-    /// Takes the address back if a late request of a former target has moved it.
-    async fn verify_on_ec2(&self) -> Failure {
+    /// Takes the address back if a late request of a former target has moved it. The address stays after a failure,
+    /// because the metadata may only be out of date.
+    async fn verify_on_ec2(&self) -> Infallible {
         loop {
             sleep(EC2_CHECK_INTERVAL).await;
             if let Some(fleet) = self.context.ec2()
-                && fleet.lacks_address(self.address).await
+                && fleet.has_address(self.address).await == Some(false)
                 && self.context.is_entitled(self.address)
                 && let Err(failure) = self.assign_on_ec2(fleet).await
             {
-                return failure;
+                tracing::warn!(address = %self.address, %failure, "cannot confirm a floating address with EC2; retrying");
             }
         }
     }

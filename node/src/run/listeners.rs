@@ -1,6 +1,7 @@
 //! The HTTP listeners, which answer from the first moment of a node's start.
 
 use anyhow::Context as _;
+use axum::Router;
 use tokio::{net::TcpListener, sync::watch};
 use tokio_util::sync::DropGuard;
 
@@ -12,6 +13,8 @@ use crate::{
 pub(super) struct Listeners {
     pub(super) admin: TcpListener,
     pub(super) monitor: Option<TcpListener>,
+    /// The admin routes that are served both during the start and after it.
+    pub(super) routes: Router,
     /// Until these are dropped, requests are answered with the status of the start.
     pub(super) starting: Vec<DropGuard>,
 }
@@ -21,17 +24,18 @@ impl Listeners {
         config: &Config,
         interop: &Interop,
         status: watch::Receiver<String>,
+        routes: Router,
     ) -> anyhow::Result<Self> {
-        let bind = async |address, purpose: &str| {
+        let bind = async |address, purpose: &str, routes| {
             let listener =
                 TcpListener::bind(address).await.with_context(|| format!("cannot serve {purpose} on {address}"))?;
-            anyhow::Ok(starting::serve(listener, status.clone())?)
+            anyhow::Ok(starting::serve(listener, status.clone(), routes)?)
         };
-        let (admin, guard) = bind(config.admin, "the admin API").await?;
+        let (admin, guard) = bind(config.admin, "the admin API", routes.clone()).await?;
         let (monitor, other_guard) = match interop.monitor {
-            Some(address) => Some(bind(address, "health checks and metrics").await?).unzip(),
+            Some(address) => Some(bind(address, "health checks and metrics", Router::new()).await?).unzip(),
             None => (None, None),
         };
-        Ok(Self { admin, monitor, starting: [guard].into_iter().chain(other_guard).collect() })
+        Ok(Self { admin, monitor, routes, starting: [guard].into_iter().chain(other_guard).collect() })
     }
 }

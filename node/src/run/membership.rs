@@ -13,6 +13,7 @@ use crate::{
     admin,
     config::{Config, ExportConfig},
     fleet::Fleet,
+    recovery::Recovery,
 };
 
 /// Becomes a member of the cluster, before anything is served.
@@ -20,13 +21,23 @@ pub(super) async fn join(
     cluster: ClusterConfig,
     config: &Config,
     fleet: Option<&Fleet>,
+    recovery: &Arc<Recovery>,
 ) -> anyhow::Result<Arc<Cluster>> {
     let cache_bytes = config.cache.store_bytes.unwrap_or(config.cache.ram).max(config.cache.ram);
     let seeds = cluster.group.and_then(|port| Some(fleet?.seeds(port)));
+    let seeds = Some(recovery.guard(seeds.unwrap_or_else(|| Arc::new(cluster.seeds.clone())), cluster.group.is_some()));
     let options = NodeOptions { data_dir: config.data_dir.clone(), nfs: config.listen, cache_bytes, seeds, cluster };
     let identity =
         |cluster: uuid::Uuid| Identity { cluster: cluster.to_string(), handle_key: uuid::Uuid::new_v4().into_bytes() };
-    let cluster = Cluster::start(options, identity).await?;
+    let joined = tokio::select! {
+        joined = Cluster::start_observed(options, identity, &recovery.search) => joined,
+        restart = recovery.watch() => Err(restart.into()),
+    };
+    recovery.disconnect().await;
+    if let (Err(_), Some(search)) = (&joined, recovery.search.get()) {
+        search.metadata.close().await;
+    }
+    let cluster = joined?;
     admin::upgrade::advertise(&cluster);
     Ok(cluster)
 }

@@ -30,10 +30,7 @@ pub(super) async fn open(
         chunks: cluster.peers.clone(),
     });
     let network = Arc::new(RemoteSources::open(&config.exports, &config.cache, identity, services.as_ref()).await?);
-    if config.source_authorities.is_some() || interop.source_identity.is_some() {
-        let authorities = config.source_authorities.as_deref();
-        network.set_tls_config(encryption::source_config_as(authorities, interop.source_identity.as_ref())?);
-    }
+    configure_tls(&network, config, interop)?;
     network.set_id_map(Arc::new(IdMap::new(interop.id_domain.clone())));
     if let Some(cluster) = cluster {
         network.follow_version(cluster.plane.clone());
@@ -41,8 +38,25 @@ pub(super) async fn open(
     Ok(network)
 }
 
-/// Starts sharing the sources' budgets, serving chunks, and receiving the chunks of draining nodes.
+/// Connections to the sources for a node that is not a member yet, under a client owner that no other process has.
+pub(super) async fn without_cache(config: &Config, interop: &Interop) -> anyhow::Result<Arc<RemoteSources>> {
+    let identity = Identity { cluster: format!("starting {}", uuid::Uuid::new_v4()), handle_key: [0; 16] };
+    let network = RemoteSources::open(&[], &config.cache, &identity, None).await?;
+    configure_tls(&network, config, interop)?;
+    Ok(Arc::new(network))
+}
+
+fn configure_tls(network: &RemoteSources, config: &Config, interop: &Interop) -> anyhow::Result<()> {
+    if config.source_authorities.is_some() || interop.source_identity.is_some() {
+        let authorities = config.source_authorities.as_deref();
+        network.set_tls_config(encryption::source_config_as(authorities, interop.source_identity.as_ref())?);
+    }
+    Ok(())
+}
+
+/// Starts watching the sources, sharing their budgets, serving chunks, and receiving the chunks of draining nodes.
 pub(super) fn serve_peers(cluster: &Cluster, network: &Arc<RemoteSources>) {
+    cluster.watch_file_servers(network.clone());
     cluster.run(cluster_budget::run(ThisNode::clone(cluster), network.clone()));
     if let Some(chunks) = network.chunks() {
         cluster.serve_chunks(chunks);

@@ -57,7 +57,10 @@ impl BackgroundTasks {
         if let Some(monitor) = listeners.monitor {
             tasks.spawn_until_stopped(admin::serve_monitor(monitor, state.clone()));
         }
-        tasks.tracker.spawn(permanent("the admin port", admin::serve(listeners.admin, state, tasks.stop.clone())));
+        tasks.tracker.spawn(permanent(
+            "the admin port",
+            admin::serve_with(listeners.admin, state, listeners.routes, tasks.stop.clone()),
+        ));
         tasks.tracker.spawn(permanent("the expiry of leases", tick(server.clone(), metrics, tasks.stop.clone())));
         tasks.spawn_until_stopped(recalls::watch(server.clone()));
         tasks.spawn_until_stopped(forebay_server::ops::lock::migrate(server.clone()));

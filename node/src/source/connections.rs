@@ -27,7 +27,7 @@ use crate::{
 pub(crate) const NFS_PORT: u16 = 2049;
 /// Client owners beyond its own that a survivor fences, because the failed node may have had more connections.
 const SPARE_OWNERS: usize = 3;
-/// Maximum concurrent connections for fencing. Each takes a reserved port.
+/// Maximum concurrent connections for fencing to one server. Each takes a reserved port.
 const FENCES_MAX: usize = 8;
 
 /// What identifies an NFSv4 client at a server, beside the cluster and the node: the server for a shared connection, and
@@ -82,13 +82,14 @@ pub(crate) struct Connections {
     nfs4: Mutex<Vec<Nfs4Entry>>,
     nfs3: Mutex<HashMap<Key, Weak<Nfs3Connection>>>,
     fenced: Mutex<HashMap<(Scope, NodeId), Fenced>>,
-    fencing: Semaphore,
+    /// By server, so that one that hangs delays no other.
+    fencing: Mutex<HashMap<Scope, Arc<Semaphore>>>,
 }
 
 impl Connections {
     pub(super) fn new(cluster: String, me: Option<NodeId>) -> Self {
-        let (ids, tls, nfs4, nfs3, fenced) = Default::default();
-        Self { cluster, me, ids, tls, nfs4, nfs3, fenced, fencing: Semaphore::new(FENCES_MAX) }
+        let (ids, tls, nfs4, nfs3, fenced, fencing) = Default::default();
+        Self { cluster, me, ids, tls, nfs4, nfs3, fenced, fencing }
     }
 
     pub(crate) fn id_map(&self) -> &Arc<IdMap> {
@@ -175,15 +176,31 @@ impl Connections {
         if last.is_some_and(|began| began >= requested) {
             return Ok(());
         }
-        let _permit = self.fencing.acquire().await;
+        let permits = {
+            let mut all = self.fencing.lock();
+            all.entry(Scope::of_server(server)).or_insert_with(|| Arc::new(Semaphore::new(FENCES_MAX))).clone()
+        };
+        let _permit = permits.acquire().await;
         let own = self.nfs4.lock().iter().filter(|entry| entry.key.scope == scope).count().max(1);
         let owners: Vec<_> = (0..own + SPARE_OWNERS).map(|index| self.owner(Some(node), &scope, index)).collect();
         let encrypts = self.tls(options).ok_or(SourceError::UNSUPPORTED)?;
         let began = Instant::now();
-        fence(Nfs4Options { encrypts, ..nfs4_options(server, options, String::new()) }, &owners, counters.clone())
-            .await?;
+        let (sole, counters) = (self.sole_connection(server, options), counters.clone());
+        let options = Nfs4Options { encrypts, ..nfs4_options(server, options, String::new()) };
+        match sole {
+            Some(connection) => connection.fence(options, &owners, counters).await?,
+            None => fence(options, &owners, counters).await?,
+        }
         *last = Some(began);
         Ok(())
+    }
+
+    /// The connection to a server that may accept no other, as Amazon's efs-proxy does.
+    fn sole_connection(&self, server: &Server, options: &NetworkOptions) -> Option<Arc<Nfs4Connection>> {
+        let wanted = ((server.host.clone(), server.port), connection_options(options));
+        let all = self.nfs4.lock();
+        let mut matching = all.iter().filter(|entry| (&entry.key.server, &entry.key.options) == (&wanted.0, &wanted.1));
+        matching.find_map(|entry| entry.connection.upgrade()).filter(|_| connections(&server.host, options) == 1)
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::time::Instant;
 use std::{
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -16,6 +16,7 @@ use std::{
 use forebay_cache::{
     CachedOptions, CachedSource, ChunkPeers, ChunkService, ClusterContext, ClusterSource, FileHorizons, export_number,
 };
+use forebay_cluster::membership::FileServers;
 use forebay_coherence::coherence::Coherence;
 use forebay_idmap::IdMap;
 use forebay_meta::{
@@ -87,6 +88,11 @@ pub struct NetworkSource {
 }
 
 impl NetworkSource {
+    /// The URL without its path.
+    pub(crate) fn server(&self) -> &str {
+        self.url.match_indices('/').nth(2).map_or(&self.url[..], |(end, _)| &self.url[..end])
+    }
+
     /// Whether the source is down, and has had the time to connect or has failed to.
     pub(crate) fn is_overdue(&self) -> bool {
         !self.counters.is_up() && (self.added.elapsed() > CONNECT_GRACE || self.counters.connect_error().is_some())
@@ -401,20 +407,26 @@ impl RemoteSources {
         path: &str,
         work: impl FnOnce(Arc<dyn RemoteSource>) -> F,
     ) -> Result<T, SourceError> {
+        let source = self.uncached(export, path).await.ok_or(SourceError::UNSUPPORTED)?;
+        let result = work(source.clone()).await;
+        source.close().await;
+        result
+    }
+
+    /// An uncached source for a path on an export's server, which the caller must close. `None` if the export is local,
+    /// or TLS cannot be set up.
+    pub(crate) async fn uncached(&self, export: &ExportConfig, path: &str) -> Option<Arc<dyn RemoteSource>> {
         let mut address = export.source.clone();
         if let SourceConfig::Nfs4(server) | SourceConfig::Nfs3(server) = &mut address {
             server.path = path.to_owned();
         }
-        let source =
-            self.connect(export, &address, &Arc::new(SourceCounters::new(""))).ok_or(SourceError::UNSUPPORTED)?;
+        let source = self.connect(export, &address, &Arc::new(SourceCounters::new("")))?;
         // A new connection counts as down at first, and calls fail early then.
         let deadline = tokio::time::Instant::now() + export.network.timeout;
         while source.health() == Health::Down && tokio::time::Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        let result = work(source.clone()).await;
-        source.close().await;
-        result
+        Some(source)
     }
 
     /// The MOUNT export list of an export's server.
@@ -471,6 +483,20 @@ impl RemoteSources {
         if let Some(cache) = &self.cache {
             cache.close().await;
         }
+    }
+}
+
+#[async_trait::async_trait]
+impl FileServers for RemoteSources {
+    fn names(&self) -> BTreeSet<String> {
+        self.sources.read().iter().map(|source| source.server().to_owned()).collect()
+    }
+
+    async fn answers(&self, name: &str, insists: bool) -> Option<bool> {
+        // An export can be down by itself, and the connection that works is the better witness.
+        let of_server = self.sources().into_iter().filter(|source| source.server() == name);
+        let metered = of_server.min_by_key(|source| !source.counters.is_up())?.metered.clone();
+        metered.answers(insists).await
     }
 }
 

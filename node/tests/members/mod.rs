@@ -16,6 +16,7 @@ mod publishing;
 mod quorum;
 mod ranges;
 mod recalls;
+mod recovery;
 mod removed;
 mod restore;
 mod stall;

@@ -16,16 +16,16 @@ use crate::{
 
 const RECOVERY_KEY: &str = "a recovery key that only the test knows, nobody else\n";
 
-fn forebay(arguments: &[&str]) -> Output {
+pub(super) fn forebay(arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_forebay")).args(arguments).env_remove("FOREBAY_RECOVERY_KEY").output().unwrap()
 }
 
-fn failed(output: &Output) -> String {
+pub(super) fn failed(output: &Output) -> String {
     assert!(!output.status.success(), "{output:?}");
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-fn backup_args(farm: &Farm) -> Vec<String> {
+pub(super) fn backup_args(farm: &Farm) -> Vec<String> {
     let key = farm.home.path().join("recovery");
     std::fs::write(&key, RECOVERY_KEY).unwrap();
     vec![
@@ -42,7 +42,7 @@ fn latest(farm: &Farm) -> Option<PathBuf> {
     copies.filter(|path| path.extension().is_some_and(|extension| extension == "copy")).max()
 }
 
-async fn handle(session: &Session, path: &str) -> FileHandle {
+pub(super) async fn handle(session: &Session, path: &str) -> FileHandle {
     let replies = done(session, [ops::at(path), vec![ops::getfh()]].concat()).await;
     let Some(OpReply::GetFh(Ok(result))) = replies.last() else { panic!("{replies:?}") };
     result.handle.clone()
@@ -54,7 +54,7 @@ fn restore(key: &Path, copy: &Path, to: &Path, seconds: u32) -> Output {
     forebay(&["restore", "--cluster=farm", &key, &seconds, &data, &copy])
 }
 
-fn stateid(replies: &[OpReply]) -> Stateid {
+pub(super) fn stateid(replies: &[OpReply]) -> Stateid {
     let opened = replies.iter().find_map(|reply| match reply {
         OpReply::Open(Ok(opened)) => Some(opened.stateid),
         OpReply::Lock(forebay_proto::nfs4::ops::lock::LockReply::Ok(stateid)) => Some(*stateid),
@@ -70,7 +70,7 @@ async fn names(session: &Session) -> Vec<String> {
 }
 
 /// Waits until the leader reports nothing left to back up, and returns the backup that covers all earlier changes.
-fn wait_for_backup(farm: &Farm) -> PathBuf {
+pub(super) fn wait_for_backup(farm: &Farm) -> PathBuf {
     let leader = || {
         let leader = farm.members(0)?.leader?;
         farm.running().into_iter().find(|node| farm.members(*node).is_some_and(|node_status| node_status.me == leader))

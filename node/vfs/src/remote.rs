@@ -271,6 +271,12 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
     /// The last known health. Sends no request.
     fn health(&self) -> Health;
 
+    /// Whether the server answers, within two seconds. `None`: there is no evidence, because it is slow or no call was
+    /// made. Only if `insists` does an idle connection send one.
+    async fn answers(&self, _insists: bool) -> Option<bool> {
+        Some(self.health() == Health::Up)
+    }
+
     /// The load that recent calls have shown. Sends no request.
     fn load(&self) -> SourceLoad {
         SourceLoad::default()

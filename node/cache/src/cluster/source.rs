@@ -1,8 +1,8 @@
 //! A source as one node of a cluster sees it. Metadata requests go to the file owner, and mutations invalidate all
 //! grants first. Caching and the handling of peers' requests are in [`crate::CachedSource`].
 //!
-//! * If the file owner is unavailable, the request goes to the source and the reply is used once. The cache is
-//!   write-through, so the source is never older than an acknowledged mutation.
+//! * If the file owner is unavailable or cannot reach the source, the request goes to the source and the reply is used
+//!   once. The cache is write-through, so the source is never older than an acknowledged mutation.
 //! * The client's node sends a mutation to the source itself, with the user's credentials, under write intents for all
 //!   affected objects.
 //! * Attributes that come from the source are reported to the file owner before they are returned
@@ -186,6 +186,7 @@ impl ClusterSource {
         let request =
             FileRequest::Look { user: ctx.user.clone(), places: targets, want: LookupOptions { read, ..opts } };
         match self.coherence.request_owner(node, &self.name, request).await {
+            Some(Ok(Response::Seen(replies))) if self.should_bypass(ctx, &replies) => Err(Fallback::Source),
             Some(Ok(Response::Seen(replies))) if replies.len() == calls.len() => {
                 let results = calls.into_iter().zip(replies);
                 let convert =
@@ -200,6 +201,17 @@ impl ClusterSource {
             // The node is unreachable or has timed out.
             Some(Err(_)) => Err(Fallback::Source),
         }
+    }
+
+    /// Whether the file owner could not reach the source, and this node may. A prefetch is not worth a second attempt.
+    fn should_bypass(&self, ctx: &RequestContext, replies: &[Result<LookupReply>]) -> bool {
+        let is_unavailable = |reply: &Result<LookupReply>| {
+            matches!(
+                reply,
+                Err(SourceError::Unavailable) | Ok(LookupReply { object: Err(SourceError::Unavailable), .. })
+            )
+        };
+        ctx.purpose != Purpose::Ahead && replies.iter().any(is_unavailable) && self.direct.health() == Health::Up
     }
 
     /// As [`RemoteSource::lookup_attributes`], at the file owner. `None` means that the caller must use the source.

@@ -36,6 +36,12 @@ pub struct Membership {
 }
 
 impl Membership {
+    /// A digest of the CA's certificate, which identifies the Raft group.
+    pub fn authority_digest(&self) -> String {
+        let digest = ring::digest::digest(&ring::digest::SHA256, &self.authority);
+        digest.as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
     /// The node's TLS identity.
     ///
     /// # Errors

@@ -2,9 +2,8 @@
 //!
 //! Invariants:
 //!
-//! * A reply is used only if its HMAC is valid.
 //! * A node bootstraps a cluster only with the votes of the expected number of nodes and of a majority of the seeds,
-//!   and never in a round in which seed discovery failed or a member replied.
+//!   and never in a round in which seed discovery failed, a member replied, or there is other evidence of a cluster.
 //! * The membership record is on disk before it is returned.
 
 use std::{
@@ -20,26 +19,22 @@ use forebay_proto::cluster::ClusterId;
 use super::{
     InstanceId, JoinError,
     auth::TokenKey,
+    client::{self, RPC_TIMEOUT},
     files::{Membership, MembershipFiles},
-    messages::{FINALISED, JoinEnvelope, JoinReply, JoinRequest, MESSAGE_MAX, ReplyEnvelope},
+    messages::{FINALISED, JoinReply, JoinRequest},
     seeds::Seeds,
     service::JoinService,
     unix_seconds,
 };
 use crate::{
-    codec::{decode, encode},
-    host::{Binding, JoinTransport, TlsJoin},
+    host::{JoinTransport, TlsJoin},
     identity::{ClusterAuthority, NodeKey},
 };
 
-/// Timeout of a discovery or bootstrap request.
-const RPC_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of a join request. It is longer because admission commits Raft commands.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// Delay between discovery rounds, before jitter.
 const ROUND_INTERVAL: Duration = Duration::from_millis(300);
-/// Maximum addresses taken from one seed name in a round.
-const SEEDS_MAX: usize = 256;
 /// How many seeds' errors a status names.
 const ERRORS_SHOWN: usize = 5;
 
@@ -117,20 +112,14 @@ impl<'a> std::ops::Deref for Attempt<'a> {
 
 impl Attempt<'_> {
     async fn call(&self, address: SocketAddr, request: JoinRequest, timeout: Duration) -> Result<JoinReply, String> {
-        let sign = |binding: &Binding| {
-            encode(&JoinEnvelope { mac: self.token.mac("stranger", binding), request: request.clone() })
-        };
-        let (binding, bytes) = self.transport.call_join(address, &sign, timeout).await?;
-        let response: ReplyEnvelope = decode(&bytes, MESSAGE_MAX).ok_or("cannot decode the response")?;
-        if !self.token.verify("door", &binding, &response.mac) {
-            return Err("the seed has a different join token or cluster name".into());
-        }
-        Ok(response.reply)
+        client::call(self.transport, &self.token, address, request, timeout).await
     }
 
     async fn run(&self) -> Result<Membership, JoinError> {
         let (mut logged, mut unresolved) = (String::new(), BTreeSet::new());
+        let mut round = usize::MAX;
         loop {
+            round = round.wrapping_add(1);
             let status = match self.seeds.names().await {
                 Ok(names) => {
                     let seeds = self.resolve(&names, &mut unresolved).await;
@@ -139,7 +128,7 @@ impl Attempt<'_> {
                         .map(|seed| async { (*seed, self.call(*seed, JoinRequest::Hello, RPC_TIMEOUT).await) });
                     let replies = futures_util::future::join_all(requests).await;
                     // A seed that does not resolve yet still counts when the majority is computed.
-                    match self.step(names.len().max(seeds.len()), &replies).await? {
+                    match self.step(round, names.len().max(seeds.len()), &replies).await? {
                         RoundOutcome::Member(membership) => return Ok(membership),
                         RoundOutcome::Waiting(status) => status,
                     }
@@ -160,9 +149,8 @@ impl Attempt<'_> {
     async fn resolve(&self, names: &[String], unresolved: &mut BTreeSet<String>) -> BTreeSet<SocketAddr> {
         let mut seeds = BTreeSet::new();
         for seed in names {
-            match tokio::net::lookup_host(seed).await {
-                Ok(found) if self.seeds.is_one_each() => seeds.extend(found.min_by_key(SocketAddr::is_ipv6)),
-                Ok(found) => seeds.extend(found.take(SEEDS_MAX)),
+            match client::resolve(&*self.seeds, seed).await {
+                Ok(found) => seeds.extend(found),
                 Err(error) if unresolved.insert(seed.clone()) => tracing::warn!(seed, %error, "cannot resolve seed"),
                 Err(_) => {}
             }
@@ -173,12 +161,23 @@ impl Attempt<'_> {
     /// Acts on the replies of one discovery round among `total` nodes.
     async fn step(
         &self,
+        round: usize,
         total: usize,
         replies: &[(SocketAddr, Result<JoinReply, String>)],
     ) -> Result<RoundOutcome, JoinError> {
-        let member = replies.iter().find(|(_, reply)| matches!(reply, Ok(JoinReply::Member)));
-        if let Some((address, _)) = member {
-            return self.join(*address).await;
+        let members: Vec<_> = replies.iter().filter(|(_, reply)| matches!(reply, Ok(JoinReply::Member))).collect();
+        if !members.is_empty() {
+            // Each gets its turn, because one may be cut off from the quorum.
+            return self.join(members[round % members.len()].0).await;
+        }
+        let rejection = replies.iter().find_map(|(address, reply)| {
+            Some(format!("{address}: {}", reply.as_ref().err().filter(|error| client::is_rejection(error))?))
+        });
+        let are_all_new = replies.iter().filter(|(_, reply)| reply.is_ok()).count() >= total;
+        if rejection.is_none()
+            && let Some(objection) = self.seeds.objection(are_all_new).await
+        {
+            return Ok(RoundOutcome::Waiting(objection));
         }
         let candidates = replies.iter().filter_map(|(address, reply)| match reply {
             Ok(JoinReply::Candidate { instance, expect }) => {
@@ -215,6 +214,14 @@ impl Attempt<'_> {
                 "waiting to bootstrap the cluster: found {found} of {needed} nodes{errors}"
             )));
         }
+        if let Some(rejection) = rejection {
+            return Ok(RoundOutcome::Waiting(format!(
+                "waiting for a seed to accept this node's join token ({rejection})"
+            )));
+        }
+        if let Some(name) = self.silent_instance(replies).await {
+            return Ok(RoundOutcome::Waiting(format!("waiting for {name}, which is in service and may be a member")));
+        }
         if candidates.keys().next().is_some_and(|first| *first < self.gate.instance) {
             // Yield to the lower instance ID. This node may hold votes from before that node appeared, and an earlier
             // release may have been lost.
@@ -222,6 +229,17 @@ impl Attempt<'_> {
             return Ok(RoundOutcome::Waiting("waiting for another node to bootstrap the cluster".into()));
         }
         self.bootstrap(needed, &candidates).await
+    }
+
+    /// A seed that is in service, and has not answered as a new node.
+    async fn silent_instance(&self, replies: &[(SocketAddr, Result<JoinReply, String>)]) -> Option<String> {
+        for name in self.seeds.in_service() {
+            let addresses = client::resolve(&*self.seeds, &name).await.unwrap_or_default();
+            if !replies.iter().any(|(address, reply)| addresses.contains(address) && reply.is_ok()) {
+                return Some(name);
+            }
+        }
+        None
     }
 
     async fn join(&self, address: SocketAddr) -> Result<RoundOutcome, JoinError> {

@@ -46,6 +46,23 @@ pub(super) enum JoinRequest {
         /// The highest cluster version that the joining node supports.
         version: u32,
     },
+    /// From a member that searches for others. Release 0.1.0 cannot decode this request.
+    Introduce(Sighting),
+}
+
+/// What a member says about itself outside Raft.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Sighting {
+    pub cluster: [u8; 16],
+    /// A digest of the CA's certificate. It identifies the Raft group: a restore creates a new one.
+    pub authority: String,
+    pub node: u64,
+    /// The node's current control address.
+    pub control: String,
+    /// The index of the last entry that its replica has applied.
+    pub applied: Option<u64>,
+    pub has_quorum: bool,
 }
 
 /// The start of the reason with which a node of too old a release is refused.
@@ -76,4 +93,5 @@ pub(super) enum JoinReply {
         addresses: BTreeMap<u64, String>,
     },
     Deferred(String),
+    Introduced(Sighting),
 }

@@ -11,21 +11,27 @@
 //!   on disk before it is sent, and only the candidate that received it can release it.
 
 mod auth;
+mod client;
 mod files;
 mod joiner;
 mod messages;
+mod search;
 mod seeds;
 mod service;
+mod whereabouts;
 
 use std::{io, path::PathBuf, time::SystemTime};
 
 use forebay_meta::MetadataStore;
 use forebay_proto::cluster::ClusterId;
 
+pub(crate) use self::whereabouts::Whereabouts;
 pub use self::{
     auth::{Token, TokenKey},
     files::{Membership, MembershipFiles},
     joiner::{Joiner, with_status},
+    messages::Sighting,
+    search::Search,
     seeds::Seeds,
     service::JoinService,
 };

@@ -13,6 +13,18 @@ pub trait Seeds: std::fmt::Debug + Send + Sync + 'static {
     fn is_one_each(&self) -> bool {
         false
     }
+
+    /// The seeds that may be members although they do not respond. No cluster is bootstrapped until each has answered
+    /// as a new node.
+    fn in_service(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Other evidence that the cluster exists, as a message for the operator. It prevents a bootstrap, and is requested
+    /// in each round in which no member has responded. `are_all_new`: every seed has answered as a new node.
+    async fn objection(&self, _are_all_new: bool) -> Option<String> {
+        None
+    }
 }
 
 /// Seeds that were configured.

@@ -29,6 +29,7 @@ use super::{
     files::{Membership, MembershipFiles},
     load_authority,
     messages::{FINALISED, JoinEnvelope, JoinReply, JoinRequest, MESSAGE_MAX, ReplyEnvelope},
+    whereabouts::Whereabouts,
 };
 use crate::{
     chunks::Refused,
@@ -51,7 +52,10 @@ pub struct JoinService {
     vote: Mutex<Option<(InstanceId, u64)>>,
     /// Whether a membership is on disk. The node may not be able to admit others yet.
     is_member: AtomicBool,
+    /// A draining node admits no others. If it is the last, they continue from its final backup.
+    pub(crate) is_draining: AtomicBool,
     member: OnceLock<(MetadataStore, Membership)>,
+    pub(crate) whereabouts: OnceLock<Arc<Whereabouts>>,
 }
 
 impl JoinService {
@@ -70,7 +74,17 @@ impl JoinService {
         let is_member = AtomicBool::new(files.membership(&token.name)?.is_some());
         let digest = ring::digest::digest(&ring::digest::SHA256, key.public_key());
         let instance = digest.as_ref()[..16].try_into().expect("a SHA-256 digest has 32 bytes");
-        Ok(Arc::new(Self { token, files, instance, expect, vote, is_member, member: OnceLock::new() }))
+        Ok(Arc::new(Self {
+            token,
+            files,
+            instance,
+            expect,
+            vote,
+            is_member,
+            is_draining: AtomicBool::new(false),
+            member: OnceLock::new(),
+            whereabouts: OnceLock::new(),
+        }))
     }
 
     /// Starts admitting nodes.
@@ -81,11 +95,20 @@ impl JoinService {
 
     /// The current join token: the rotated one in the metadata store if there is one, otherwise the configured one.
     fn token(&self) -> TokenKey {
+        self.rotated_token().unwrap_or_else(|| self.token.clone())
+    }
+
+    /// The rotated token if there is one, and the configured one.
+    pub(super) fn tokens(&self) -> Vec<TokenKey> {
+        self.rotated_token().into_iter().chain([self.token.clone()]).collect()
+    }
+
+    fn rotated_token(&self) -> Option<TokenKey> {
         let rotated = |(metadata, _): &(MetadataStore, Membership)| {
             metadata
                 .read(|state| state.secrets.secret(JOIN_TOKEN).map(|secret| TokenKey::new(secret, &self.token.name)))
         };
-        self.member.get().and_then(rotated).unwrap_or_else(|| self.token.clone())
+        self.member.get().and_then(rotated)
     }
 
     /// Persists the membership and stops granting votes. Holds the vote lock to exclude a concurrent vote request.
@@ -124,6 +147,9 @@ impl JoinService {
         let Some((metadata, membership)) = self.member.get() else {
             return JoinReply::Deferred("not a cluster member yet".into());
         };
+        if self.is_draining.load(Ordering::Relaxed) {
+            return JoinReply::Deferred("it is draining".into());
+        }
         let version = metadata.read(|state| state.cluster_version());
         if supported < version {
             return JoinReply::Deferred(format!(
@@ -182,6 +208,13 @@ impl JoinHandler for JoinService {
         let reply = match envelope.request {
             JoinRequest::Join { key, description } => self.admit(key, description, FIRST_VERSION).await,
             JoinRequest::JoinAs { key, description, version } => self.admit(key, description, version).await,
+            JoinRequest::Introduce(other) => match self.whereabouts.get() {
+                Some(whereabouts) => {
+                    whereabouts.learn(&other);
+                    JoinReply::Introduced(whereabouts.sighting())
+                }
+                None => JoinReply::Deferred("not a cluster member yet".into()),
+            },
             _ if has_joined => JoinReply::Member,
             JoinRequest::Hello => JoinReply::Candidate { instance: self.instance, expect: self.expect },
             JoinRequest::Vote { founder, round } => JoinReply::Voted(self.grant_vote(founder, round)),

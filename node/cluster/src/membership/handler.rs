@@ -13,7 +13,7 @@ use forebay_meta::{
 
 use super::{
     leader::Leader,
-    messages::{MembershipRequest, MembershipResponse},
+    messages::{HealthRequest, HeartbeatReply, MembershipRequest, MembershipResponse},
 };
 use crate::rpc::Service;
 
@@ -25,6 +25,16 @@ impl Service<MembershipRequest> for MembershipHandler {
         Some(match request {
             MembershipRequest::Heartbeat { epoch } => self.renew_lease(from, epoch).await,
             MembershipRequest::Announce(description) => self.update_address(from, description).await,
+        })
+    }
+}
+
+#[async_trait]
+impl Service<HealthRequest> for MembershipHandler {
+    async fn handle(&self, from: NodeId, request: HealthRequest) -> Option<Option<HeartbeatReply>> {
+        Some(match request {
+            HealthRequest::Ping => None,
+            HealthRequest::Heartbeat(report) => self.0.on_report(from, report).await,
         })
     }
 }

@@ -18,7 +18,8 @@ use forebay_meta::{
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::{HEARTBEAT_TIMEOUT, LEASE_TICK};
+use super::{HEARTBEAT_TIMEOUT, LEASE_TICK, quarantine::Quarantine, vitals::Vitals};
+use crate::join::Whereabouts;
 
 /// Maximum advance of the metadata store's clock in one tick, so that a stalled leader does not expire leases.
 const CLOCK_STEP_MAX: Duration = Duration::from_secs(1);
@@ -32,6 +33,10 @@ pub(super) struct Leader {
     pending: Mutex<Vec<PendingRenewal>>,
     pub(super) last_seen: Mutex<HashMap<NodeId, Instant>>,
     pub(super) leader_since: Mutex<Option<Instant>>,
+    pub(super) vitals: Arc<Vitals>,
+    pub(super) whereabouts: Arc<Whereabouts>,
+    /// `None` while this node does not lead.
+    pub(super) quarantine: Mutex<Option<Quarantine>>,
 }
 
 struct PendingRenewal {
@@ -44,7 +49,13 @@ struct PendingRenewal {
 const PENDING_MAX: usize = 2_048;
 
 impl Leader {
-    pub(super) fn new(metadata: MetadataStore, me: NodeId, voters: usize) -> Self {
+    pub(super) fn new(
+        metadata: MetadataStore,
+        me: NodeId,
+        voters: usize,
+        vitals: Arc<Vitals>,
+        whereabouts: Arc<Whereabouts>,
+    ) -> Self {
         Self {
             metadata,
             me,
@@ -52,6 +63,9 @@ impl Leader {
             pending: Mutex::default(),
             last_seen: Mutex::default(),
             leader_since: Mutex::default(),
+            vitals,
+            whereabouts,
+            quarantine: Mutex::default(),
         }
     }
 

@@ -1,18 +1,46 @@
-//! The messages of [`Topic::Life`]: heartbeats and address announcements.
+//! The messages of [`Topic::Health`], and of [`Topic::Life`]: address announcements, and the heartbeats of release 0.1.0.
 //!
-//! A request has no tag. Four bytes are a heartbeat, and anything else is a node description in postcard, whose six
-//! fields take at least six bytes. A response is one byte.
+//! A request of the latter has no tag. Four bytes are a heartbeat, and anything else is a node description in postcard,
+//! whose six fields take at least six bytes. A response is one byte.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_meta::state::NodeDescription;
+use serde::{Deserialize, Serialize};
 
-use super::HEARTBEAT_TIMEOUT;
+use super::{
+    HEARTBEAT_TIMEOUT,
+    quarantine::{Report, Verdict},
+};
 use crate::{
     control::Topic,
-    rpc::{Encoding, Rpc},
+    rpc::{Encoding, Postcard, Rpc},
 };
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) enum HealthRequest {
+    /// Any node replies, with nothing.
+    Ping,
+    /// Asks the leader to renew the node lease. Any other node replies with nothing.
+    Heartbeat(Report),
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct HeartbeatReply {
+    pub(super) is_renewed: bool,
+    pub(super) verdict: Verdict,
+    /// A node of a later Raft group, to which all members must give way.
+    pub(super) successor: Option<u64>,
+}
+
+impl Rpc for HealthRequest {
+    const TOPIC: Topic = Topic::Health;
+    const TIMEOUT: Duration = HEARTBEAT_TIMEOUT;
+    type Response = Option<HeartbeatReply>;
+    type RequestEncoding = Postcard;
+    type ResponseEncoding = Postcard;
+}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum MembershipRequest {

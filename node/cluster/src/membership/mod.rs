@@ -1,34 +1,46 @@
 //! A node's membership lifecycle: joining, lease renewal, tracking the other nodes, and leaving.
 //!
-//! The Raft leader also renews all node leases, manages the voters, and expires orphaned clients and failed nodes.
+//! The Raft leader also renews all node leases, manages the voters, quarantines half-failed nodes, and expires
+//! orphaned clients and failed nodes.
 //!
 //! A node counts its lease from before it sent the request. The metadata store's clock advances only by time that a
 //! leader has measured while leading, so it never runs faster than a node's own clock.
 
 mod announce;
+mod departure;
 mod expiry;
 mod handler;
 mod leader;
 mod messages;
 mod node;
+mod quarantine;
 mod start;
+mod supervision;
+mod vitals;
 mod voters;
 
-use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
 
-use forebay_meta::{Command, state::NodeState};
+use forebay_meta::state::NodeId;
 use forebay_telemetry::panics::permanent;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use self::voters::transfer_leadership;
+pub use self::vitals::FileServers;
+use self::vitals::Vitals;
 use crate::{
     NodeLease, View,
     chunks::{ChunkProvider, PeerMetrics, PeerServerOptions, server},
     control::ThisNode,
     host::Host,
     identity::PeerIdentity,
-    join::{JoinError, Seeds},
+    join::{JoinError, JoinService, Seeds},
     options::ClusterConfig,
     peers::Peers,
 };
@@ -63,6 +75,8 @@ pub struct Cluster {
     identity: PeerIdentity,
     metrics: Arc<PeerMetrics>,
     host: Arc<dyn Host>,
+    vitals: Arc<Vitals>,
+    join_service: Arc<JoinService>,
     serving_tx: watch::Sender<bool>,
     removed: CancellationToken,
     stop: CancellationToken,
@@ -132,33 +146,19 @@ impl Cluster {
         self.serving_tx.send_replace(true);
     }
 
-    /// Leaves the ring gracefully, so that the new file owners need not wait for this node's lease to expire, and
-    /// transfers Raft leadership. `current_ring` returns the ring epoch that this node currently uses.
-    pub async fn leave(&self, current_ring: impl Fn() -> u64) {
-        self.serving_tx.send_replace(false);
-        let draining = Command::SetNodeState { node: self.me, epoch: self.epoch, state: NodeState::Draining };
-        let drain = async {
-            if self.plane.propose(draining).await.is_err() {
-                return;
-            }
-            // Stay up while the new file owners confirm the handoff with this node.
-            while self.view.borrow().as_ref().is_some_and(|view| view.ring.epoch > current_ring()) {
-                tokio::time::sleep(VIEW_POLL_INTERVAL).await;
-            }
-            tokio::time::sleep(HEARTBEAT).await;
-        };
-        if tokio::time::timeout(LEAVE_TIMEOUT, drain).await.is_err() {
-            tracing::warn!("timed out leaving the ring; peers will wait for the node lease to expire");
-        }
-        transfer_leadership(self.plane.group(), |_| true).await;
+    /// Lets the leader know which file servers this node reaches.
+    pub fn watch_file_servers(&self, servers: Arc<dyn FileServers>) {
+        self.run(self.vitals.clone().probe_servers(servers));
     }
 
-    /// Announces this node's shutdown, so that peers stop contacting it before its lease expires. The node must no
-    /// longer own files.
-    pub async fn announce_departure(&self) {
-        let command = Command::SetNodeState { node: self.me, epoch: self.epoch, state: NodeState::Lost };
-        // If this fails, the others detect the shutdown when the lease expires.
-        let _ = tokio::time::timeout(LEAVE_TIMEOUT, self.plane.propose(command)).await;
+    /// The nodes that the leader treats as failed although they run, each with the reason.
+    pub fn quarantined(&self) -> BTreeMap<NodeId, String> {
+        self.vitals.verdict().quarantined.into_iter().map(|(node, fault)| (node, fault.to_string())).collect()
+    }
+
+    /// The peers that respond on their control port, but not on their chunk port.
+    pub fn blocked_peers(&self) -> BTreeSet<NodeId> {
+        self.vitals.blocked_peers()
     }
 
     /// Waits until this node has been removed from the cluster. It can then rejoin only as a new node.

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use super::{
     HEARTBEAT, HEARTBEAT_RETRY, VIEW_POLL_INTERVAL,
     leader::Leader,
-    messages::{MembershipRequest, MembershipResponse},
+    messages::{HealthRequest, HeartbeatReply, MembershipRequest, MembershipResponse},
 };
 use crate::{NodeLease, View, control::Control, peers::Peers, rpc};
 
@@ -41,7 +41,14 @@ impl Node {
     ) {
         loop {
             let sent = Instant::now();
-            let is_renewed = self.send_heartbeat().await;
+            let reply = self.send_heartbeat().await;
+            let is_renewed = reply.as_ref().is_some_and(|reply| reply.is_renewed);
+            let is_quarantined = reply.as_ref().is_some_and(|reply| reply.verdict.quarantined.contains_key(&self.me));
+            let is_welcome = reply.is_some() && !is_quarantined;
+            if let Some(successor) = reply.as_ref().and_then(|reply| reply.successor) {
+                *self.leader.whereabouts.successor.lock() = Some(successor);
+            }
+            self.leader.vitals.on_reply(reply.map(|reply| reply.verdict));
             if is_renewed {
                 lease.send_replace(Some(NodeLease { sent, valid: Duration::from_millis(NODE_LEASE_MS) }));
             }
@@ -49,7 +56,7 @@ impl Node {
             let is_outside_ring = matches!(record, Some((_, NodeState::Joining | NodeState::Lost)));
             let is_ready =
                 || Instant::now() >= self.ready_at || self.metadata.read(|state| state.nodes.ring().members.is_empty());
-            if is_outside_ring && *serving.borrow() && is_ready() {
+            if is_outside_ring && is_welcome && *serving.borrow() && is_ready() {
                 let state = NodeState::Serving;
                 let serve = Command::SetNodeState { node: self.me, epoch: self.epoch, state };
                 match self.metadata.propose(serve).await {
@@ -58,7 +65,7 @@ impl Node {
                     Err(error) => tracing::warn!(%error, "cannot mark node as serving in the metadata store; retrying"),
                 }
             }
-            let delay = if is_renewed { HEARTBEAT } else { HEARTBEAT_RETRY };
+            let delay = if is_renewed || is_quarantined { HEARTBEAT } else { HEARTBEAT_RETRY };
             tokio::select! {
                 () = tokio::time::sleep(delay.saturating_sub(sent.elapsed())) => {}
                 _ = serving.changed() => {}
@@ -66,13 +73,21 @@ impl Node {
         }
     }
 
-    async fn send_heartbeat(&self) -> bool {
-        let Some(leader) = self.metadata.group().status().leader.map(NodeId) else { return false };
+    /// `None`: no leader has replied.
+    async fn send_heartbeat(&self) -> Option<HeartbeatReply> {
+        let leader = NodeId(self.metadata.group().status().leader?);
+        let report = self.leader.vitals.report(self.epoch, self.metadata.read(|state| state.now_ms));
         if leader == self.me {
-            return self.leader.on_heartbeat(self.me, self.epoch).await;
+            return self.leader.on_report(self.me, report).await;
         }
-        let request = MembershipRequest::Heartbeat { epoch: self.epoch };
-        rpc::call(&*self.control, leader, &request).await == Ok(MembershipResponse::Done)
+        match rpc::call(&*self.control, leader, &HealthRequest::Heartbeat(report)).await {
+            Err(error) if error.is_unknown_topic() => {
+                let request = MembershipRequest::Heartbeat { epoch: self.epoch };
+                let response = rpc::call(&*self.control, leader, &request).await.ok()?;
+                Some(HeartbeatReply { is_renewed: response == MembershipResponse::Done, ..HeartbeatReply::default() })
+            }
+            reply => reply.ok()?,
+        }
     }
 
     /// Publishes the view of the cluster whenever it changes.

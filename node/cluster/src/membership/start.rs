@@ -6,8 +6,6 @@
 //! * The founder keeps the CA's key in its membership record until the key is in the metadata store.
 
 use std::{
-    collections::BTreeMap,
-    net::SocketAddr,
     sync::{Arc, OnceLock},
     time::{Duration, Instant},
 };
@@ -25,16 +23,18 @@ use super::{
     announce::{announce_address, wait_for_removal},
     handler::MembershipHandler,
     leader::Leader,
+    messages::{HealthRequest, MembershipRequest},
     node::Node,
+    vitals::Vitals,
 };
 use crate::{
     DRIFT_MS, PEER_LEASE_MS,
     chunks::PeerMetrics,
-    control::{Control, Handlers, ThisNode},
+    control::{Control, ThisNode},
     host::{Host, Machine},
-    identity::PeerIdentity,
     join::{
-        AUTHORITY_CERTIFICATE, AUTHORITY_KEY, JoinError, JoinService, Joiner, Membership, MembershipFiles, TokenKey,
+        AUTHORITY_CERTIFICATE, AUTHORITY_KEY, JoinError, JoinService, Joiner, Membership, MembershipFiles, Search,
+        TokenKey, Whereabouts,
     },
     peers::Peers,
     renewal::Renewal,
@@ -56,9 +56,21 @@ impl Cluster {
         options: NodeOptions,
         new_identity: impl FnOnce(uuid::Uuid) -> Identity,
     ) -> anyhow::Result<Arc<Self>> {
+        Self::start_observed(options, new_identity, &OnceLock::new()).await
+    }
+
+    /// As [`Cluster::start`]. Sets `search` as soon as the replica is open, which does not need a quorum.
+    ///
+    /// # Errors
+    /// As [`Cluster::start`].
+    pub async fn start_observed(
+        options: NodeOptions,
+        new_identity: impl FnOnce(uuid::Uuid) -> Identity,
+        search: &OnceLock<Arc<Search>>,
+    ) -> anyhow::Result<Arc<Self>> {
         let metrics = Arc::new(PeerMetrics::default());
         let host = Machine::bind(&options.cluster, options.data_dir.clone(), options.nfs, metrics.clone())?;
-        Self::start_with(Arc::new(host), metrics, options, new_identity).await
+        Self::start_with(Arc::new(host), metrics, options, new_identity, search).await
     }
 
     /// As [`Cluster::start`], on any host. Not part of the stable interface.
@@ -68,7 +80,7 @@ impl Cluster {
         options: NodeOptions,
         new_identity: impl FnOnce(uuid::Uuid) -> Identity,
     ) -> anyhow::Result<Arc<Self>> {
-        Self::start_with(host, Arc::default(), options, new_identity).await
+        Self::start_with(host, Arc::default(), options, new_identity, &OnceLock::new()).await
     }
 
     async fn start_with(
@@ -76,6 +88,7 @@ impl Cluster {
         metrics: Arc<PeerMetrics>,
         options: NodeOptions,
         new_identity: impl FnOnce(uuid::Uuid) -> Identity,
+        observer: &OnceLock<Arc<Search>>,
     ) -> anyhow::Result<Arc<Self>> {
         let config = &options.cluster;
         let files = MembershipFiles::open(&options.data_dir)?;
@@ -87,11 +100,11 @@ impl Cluster {
         let token = TokenKey::new(config.token.0.as_bytes(), &config.name);
         let service = JoinService::new(token.clone(), files.clone(), &key, config.expect)?;
         let description = describe(&options, host.listen(service.clone()).await?);
+        let seeds = options.seeds.clone().unwrap_or_else(|| Arc::new(config.seeds.clone()));
         let membership = match membership {
             Some(membership) => membership,
             None => {
-                let expect = config.expect;
-                let seeds = options.seeds.clone().unwrap_or_else(|| Arc::new(config.seeds.clone()));
+                let (expect, seeds) = (config.expect, seeds.clone());
                 let (description, service) = (description.clone(), &*service);
                 let joiner = Joiner { token, seeds, expect, description, gate: service, key: &key, files: &files };
                 joiner.run_over(host.join_transport()).await?
@@ -99,7 +112,10 @@ impl Cluster {
         };
         let identity = membership.identity(&key)?;
         let me = identity.node;
-        let (metadata, client, handlers) = open_metadata(&*host, &membership, &identity).await?;
+        let whereabouts = Arc::new(Whereabouts::new(membership.clone(), description.control.clone()));
+        let locator = whereabouts.clone();
+        let (metadata, client, handlers) = host.open(&identity, Arc::new(move |node| locator.locate(node))).await?;
+        whereabouts.open(metadata.clone());
         if let Some(authority) = &membership.begins_with {
             let commands = bootstrap_commands(
                 &membership,
@@ -112,7 +128,15 @@ impl Cluster {
             files.save(&Membership { begins_with: None, ..membership.clone() })?;
         }
         service.open(metadata.clone(), membership.clone());
-        if !wait_for_metadata(&metadata, &*client, &membership, &description).await {
+        // These are the only places that set the two.
+        let _ = service.whereabouts.set(whereabouts.clone());
+        let search = Arc::new(Search { host: host.clone(), seeds, service, whereabouts, metadata: metadata.clone() });
+        let _ = observer.set(search.clone());
+        let is_member = tokio::select! {
+            is_member = wait_for_metadata(&metadata, &*client, &membership, &description) => is_member,
+            () = search.clone().run() => unreachable!("the search never ends"),
+        };
+        if !is_member {
             host.close().await;
             metadata.close().await;
             files.reset(&options.data_dir)?;
@@ -139,6 +163,7 @@ impl Cluster {
         let (view, views) = watch::channel(None);
         let (lease, leases) = watch::channel(None);
         let (serving_tx, serving) = watch::channel(false);
+        let vitals = Arc::<Vitals>::default();
         let this = ThisNode { me, epoch, plane: metadata.clone(), control: client.clone(), answerers: handlers };
         let cluster = Arc::new(Self {
             this,
@@ -150,13 +175,19 @@ impl Cluster {
             identity,
             metrics,
             host,
+            vitals: vitals.clone(),
+            join_service: search.service.clone(),
             serving_tx,
             removed: CancellationToken::new(),
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
         });
-        let leader = Arc::new(Leader::new(metadata.clone(), me, config.voters));
-        cluster.register_service(Arc::new(MembershipHandler(leader.clone())));
+        let leader =
+            Arc::new(Leader::new(metadata.clone(), me, config.voters, vitals.clone(), search.whereabouts.clone()));
+        let handler = Arc::new(MembershipHandler(leader.clone()));
+        // In this order, because a node that serves only the second topic is taken for one of an earlier release.
+        cluster.register_service::<HealthRequest, _>(handler.clone());
+        cluster.register_service::<MembershipRequest, _>(handler);
         let (checker, own_lease, removed) = (client.clone(), leases, cluster.removed.clone());
         cluster.run(async move {
             wait_for_removal(&metadata, &*checker, &membership, &description, own_lease).await;
@@ -166,7 +197,10 @@ impl Cluster {
             Node { me, epoch, ready_at, metadata: cluster.plane.clone(), control: client, leader: leader.clone() };
         cluster.run(renewal.run());
         cluster.run(leader.clone().run_lease_loop());
+        cluster.run(leader.clone().run_supervision());
         cluster.run(leader.run_voter_loop());
+        cluster.run(search.run());
+        cluster.run(vitals.probe_peers(ThisNode::clone(&cluster), peers.clone()));
         cluster.run(node.clone().run_heartbeats(lease, serving));
         cluster.run(node.refresh_view(view, peers));
         tracing::info!(cluster = cluster.name, node = me.0, epoch, "joined the cluster");
@@ -193,27 +227,6 @@ fn bootstrap_commands(
     ]
 }
 
-async fn open_metadata(
-    host: &dyn Host,
-    membership: &Membership,
-    identity: &PeerIdentity,
-) -> anyhow::Result<(MetadataStore, Arc<dyn Control>, Arc<Handlers>)> {
-    let slot: Arc<OnceLock<MetadataStore>> = Arc::default();
-    let addresses: BTreeMap<u64, SocketAddr> =
-        membership.known.iter().filter_map(|(node, address)| Some((*node, address.parse().ok()?))).collect();
-    let metadata = slot.clone();
-    let find = move |node: NodeId| {
-        let current = metadata.get().and_then(|metadata| {
-            metadata.read(|state| state.nodes.node(node).and_then(|record| record.description.control.parse().ok()))
-        });
-        current.or_else(|| addresses.get(&node.0).copied())
-    };
-    let opened = host.open(identity, Arc::new(find)).await?;
-    // This is the only place that sets the slot.
-    let _ = slot.set(opened.0.clone());
-    Ok(opened)
-}
-
 /// Waits until the local replica has caught up. Returns `false` if this node was removed from the cluster.
 async fn wait_for_metadata(
     metadata: &MetadataStore,
@@ -227,7 +240,10 @@ async fn wait_for_metadata(
         while metadata.read_linearizable(|state| state.identity.is_some()).await != Ok(true) {
             if began.elapsed() > logged_at + Duration::from_secs(5) {
                 logged_at = began.elapsed();
-                tracing::info!(seconds = logged_at.as_secs(), "waiting for a quorum of voters");
+                tracing::info!(
+                    seconds = logged_at.as_secs(),
+                    "waiting for a quorum of voters; if they are lost for good, run `forebay recover`"
+                );
             }
             tokio::time::sleep(VIEW_POLL_INTERVAL).await;
         }

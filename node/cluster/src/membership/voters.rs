@@ -3,20 +3,36 @@
 //! The leader makes one change at a time. It tries to transfer leadership before it removes itself from the voters.
 
 use std::{
+    collections::BTreeSet,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use forebay_meta::{
-    raft::{Group, Peer},
+    raft::{Group, Peer, Status},
     state::{NodeId, State},
-    voters::{self, Step, VoterPolicy},
+    voters::{self, GroupView, Step, VoterPolicy},
 };
 
 use super::{LEAVE_TIMEOUT, VIEW_POLL_INTERVAL, VOTER_CHECK_INTERVAL, leader::Leader};
 
 /// Timeout of one Raft membership change. A new node may first have to catch up on the whole log.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long future voters may take to acknowledge the end of the log.
+const ACKNOWLEDGEMENT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The group as any member knows it, without the leader's knowledge of silent nodes.
+pub(super) fn group_view(status: &Status) -> GroupView {
+    let last = status.last.unwrap_or(0);
+    let lag = status.matched.iter().filter_map(|(id, matched)| Some((NodeId(*id), last.saturating_sub((*matched)?))));
+    GroupView {
+        voters: status.voters.iter().copied().map(NodeId).collect(),
+        is_changing: status.settled_voters != status.voters,
+        learners: status.members.keys().filter(|id| !status.voters.contains(id)).copied().map(NodeId).collect(),
+        lag: lag.collect(),
+        ..GroupView::default()
+    }
+}
 
 impl Leader {
     /// While this node is the leader, reconciles the Raft membership. A separate task, so that it never delays lease
@@ -34,26 +50,19 @@ impl Leader {
     /// Makes one Raft membership change or, if none is needed, cleans up orphaned clients and failed nodes.
     async fn reconcile_voters(&self, leader_since: Instant) {
         let status = self.metadata.group().status();
-        let (voters, members) = (status.voters.clone(), status.members.clone());
-        let last = status.last.unwrap_or(0);
-        let lag =
-            status.matched.iter().filter_map(|(id, matched)| Some((NodeId(*id), last.saturating_sub((*matched)?))));
-        let silent = {
+        let mut group = group_view(&status);
+        {
             let last_seen = self.last_seen.lock();
             let since = |id: u64| last_seen.get(&NodeId(id)).copied().unwrap_or(leader_since).elapsed();
-            let silent = members.keys().filter(|id| NodeId(**id) != self.me);
-            silent.map(|id| (NodeId(*id), since(*id).as_millis() as u64)).collect()
-        };
-        let group = voters::GroupView {
-            voters: voters.iter().copied().map(NodeId).collect(),
-            is_changing: status.settled_voters != voters,
-            learners: members.keys().filter(|id| !voters.contains(id)).copied().map(NodeId).collect(),
-            lag: lag.collect(),
-            silent_ms: silent,
-        };
+            let others = status.members.keys().filter(|id| NodeId(**id) != self.me);
+            group.silent_ms = others.map(|id| (NodeId(*id), since(*id).as_millis() as u64)).collect();
+        }
         let policy = VoterPolicy { voters: self.voters, ..VoterPolicy::default() };
-        let step = self.metadata.read(|state| voters::next_step(&state.nodes, &group, self.me, policy));
-        let Some(step) = step else {
+        let next_step = || self.metadata.read(|state| voters::next_step(&state.nodes, &group, self.me, policy));
+        let Some(step) = next_step() else {
+            if !group.voters.contains(&self.me) {
+                transfer_leadership(self.metadata.group(), |_| true).await;
+            }
             self.start_orphan_expiry().await;
             return self.remove_next_expired_node(&group).await;
         };
@@ -70,6 +79,10 @@ impl Leader {
                 if !is_voter && transfer_leadership(self.metadata.group(), |id| voters.contains(&id)).await {
                     return;
                 }
+                // A chosen node may have begun to drain during the wait.
+                if !self.have_acknowledged(voters, &status).await || next_step().as_ref() != Some(&step) {
+                    return;
+                }
                 self.metadata.group().change_voters(voters.iter().map(|id| id.0).collect(), true).await
             }
             Step::RemoveLearner(node) => self.metadata.group().remove_learners([node.0].into()).await,
@@ -78,6 +91,23 @@ impl Leader {
             Ok(()) => tracing::info!(?step, "Raft membership changed"),
             Err(error) => tracing::debug!(?step, %error, "Raft membership change failed; retrying"),
         }
+    }
+
+    /// Whether a majority of `voters`, and all new ones, store the log up to its end in `before`. A change to voters
+    /// that have just died could never be committed or withdrawn.
+    async fn have_acknowledged(&self, voters: &BTreeSet<NodeId>, before: &Status) -> bool {
+        let acknowledged = async {
+            loop {
+                let matched = self.metadata.group().status().matched;
+                let lags = |id: &&NodeId| **id != self.me && matched.get(&id.0).is_none_or(|at| *at < before.last);
+                let lagging: Vec<_> = voters.iter().filter(lags).collect();
+                if 2 * lagging.len() < voters.len() && lagging.iter().all(|id| before.voters.contains(&id.0)) {
+                    return;
+                }
+                tokio::time::sleep(VIEW_POLL_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout(ACKNOWLEDGEMENT_TIMEOUT, acknowledged).await.is_ok()
     }
 }
 

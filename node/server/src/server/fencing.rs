@@ -157,7 +157,8 @@ impl Failures {
 struct Gate {
     /// All failures up to this number are settled.
     settled: u64,
-    is_settling: bool,
+    /// Since when failures are being settled.
+    settling: Option<Instant>,
 }
 
 /// This node's part in fencing.
@@ -172,6 +173,13 @@ pub struct Fencing {
 impl std::fmt::Debug for Fencing {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Fencing").field("node", &self.node).finish_non_exhaustive()
+    }
+}
+
+impl Server {
+    /// The exports whose mutations have waited for the fencing of a failed node for longer than a call may wait.
+    pub fn unfenced_exports(&self) -> Vec<String> {
+        self.fencing.get().map(|fencing| fencing.overdue()).unwrap_or_default()
     }
 }
 
@@ -201,6 +209,11 @@ impl Fencing {
         }
     }
 
+    fn overdue(&self) -> Vec<String> {
+        let is_overdue = |gate: &watch::Sender<Gate>| gate.borrow().settling.is_some_and(|at| at.elapsed() > WAIT_MAX);
+        self.gates.lock().iter().filter(|(_, gate)| is_overdue(gate)).map(|(export, _)| export.clone()).collect()
+    }
+
     /// Records new failures, and returns the number of the last.
     pub(crate) fn observe(&self) -> u64 {
         self.node.plane.read(|state| {
@@ -225,7 +238,8 @@ impl Fencing {
             return None;
         }
         let gate = gates.entry(export.to_owned()).or_default();
-        if gate.send_if_modified(|gate| !std::mem::replace(&mut gate.is_settling, true)) {
+        if gate.borrow().settling.is_none() {
+            gate.send_modify(|gate| gate.settling = Some(Instant::now()));
             tokio::spawn(permanent("fencing", self.clone().settle_all(export.to_owned(), gate.clone())));
         }
         Some(gate.subscribe())
@@ -237,7 +251,7 @@ impl Fencing {
             let (nodes, last) = {
                 let failures = self.failures.lock();
                 if failures.last == settled {
-                    return gate.send_modify(|gate| gate.is_settling = false);
+                    return gate.send_modify(|gate| gate.settling = None);
                 }
                 (failures.after(settled, now_ms), failures.last)
             };

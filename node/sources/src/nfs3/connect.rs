@@ -169,7 +169,7 @@ fn connect_params(engine: &Engine, program: (u32, u32), limit: Duration) -> Conn
 async fn dial(engine: &Engine, port: u16, params: ConnectParams<'_>) -> Result<Arc<Link>, ConnectError> {
     let preferred = engine.links().first().map(|link| SocketAddr::new(link.peer.ip(), port));
     let mut failed = None;
-    for address in resolve::addresses(params.host, port, preferred).await? {
+    for address in engine.state.resolver.addresses(params.host, port, preferred).await? {
         match connect(engine, address, &params).await {
             Ok(link) => return Ok(link),
             Err(error) => failed = Some(error),

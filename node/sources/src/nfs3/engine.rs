@@ -340,9 +340,12 @@ impl Engine {
     fn check_links(&self, should_probe: bool) {
         self.close_unresponsive();
         for link in self.links().iter().filter(|_| should_probe) {
-            let xid = self.next_xid.fetch_add(1, Ordering::Relaxed);
-            link.probe(self.options.call_timeout / 4, (PROGRAM, VERSION), Some(xid));
+            self.probe(link, self.options.call_timeout / 4);
         }
+    }
+
+    pub fn probe(&self, link: &Link, silence: Duration) {
+        link.probe(silence, (PROGRAM, VERSION), Some(self.next_xid.fetch_add(1, Ordering::Relaxed)));
     }
 
     /// Closes connections that have been unresponsive for the call timeout.

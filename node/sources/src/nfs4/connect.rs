@@ -67,11 +67,19 @@ impl Client {
 
 /// Connects to the first address that accepts.
 pub(super) async fn dial(engine: &Engine, preferred: Option<SocketAddr>) -> Result<Arc<Link>, ConnectError> {
+    dial_with(engine, &engine.state.resolver, preferred).await
+}
+
+pub(super) async fn dial_with(
+    engine: &Engine,
+    resolver: &resolve::Resolver,
+    preferred: Option<SocketAddr>,
+) -> Result<Arc<Link>, ConnectError> {
     let options = &engine.options;
     let (program, host, tls) = ((PROGRAM, VERSION), options.host.as_str(), options.encrypts.as_ref());
     let params = ConnectParams { program, tls, host, timeout: CONNECT_TIMEOUT };
     let mut failed = None;
-    for address in resolve::addresses(host, options.port, preferred).await? {
+    for address in resolver.addresses(host, options.port, preferred).await? {
         let connecting = async {
             let stream = resolve::connect(address, options.reserved_port, CONNECT_TIMEOUT).await?;
             tls::start_link(stream, &params, engine.callbacks.clone()).await
@@ -126,7 +134,7 @@ async fn establish_on(
     }
     engine.back.reset();
     let clientid = exchanged.clientid;
-    let mut created = create_session(engine, client, link, clientid).await?;
+    let mut created = create_session(engine, client, link, clientid, flags::CONN_BACK_CHAN).await?;
     client.session = Some(created.session);
     // A server may grant more than was requested, which this client is not sized for.
     created.fore.max_request_size = created.fore.max_request_size.min(IO_MAX + FRAME_OVERHEAD);
@@ -253,6 +261,7 @@ pub(super) async fn create_session(
     client: &mut Client,
     link: &Link,
     clientid: ClientId,
+    flags: u32,
 ) -> Result<CreateSessionOk, ConnectError> {
     let io = engine.options.io_max.clamp(4096, IO_MAX);
     let fore = ChannelAttributes {
@@ -276,7 +285,7 @@ pub(super) async fn create_session(
     let args = CreateSessionArgs {
         clientid,
         sequence: client.sequence,
-        flags: flags::CONN_BACK_CHAN,
+        flags,
         fore,
         back,
         callback_program: back_channel::PROGRAM,

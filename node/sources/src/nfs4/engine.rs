@@ -326,11 +326,15 @@ impl Engine {
     fn check_links(&self, should_probe: bool) {
         self.close_unresponsive();
         for link in self.links().iter().filter(|_| should_probe) {
-            link.probe(self.options.call_timeout / 4, (PROGRAM, VERSION), None);
+            self.probe(link, self.options.call_timeout / 4);
         }
     }
 
-    fn links(&self) -> Vec<Arc<Link>> {
+    pub fn probe(&self, link: &Link, silence: Duration) {
+        link.probe(silence, (PROGRAM, VERSION), None);
+    }
+
+    pub fn links(&self) -> Vec<Arc<Link>> {
         let session = self.session.borrow().clone();
         session.map(|session| session.links()).unwrap_or_default()
     }

@@ -21,8 +21,8 @@ use forebay_vfs::SourceError;
 use futures_util::future::join_all;
 
 use super::{
-    Nfs4Options,
-    connect::{Client, create_session, dial, exchange},
+    Nfs4Connection, Nfs4Options,
+    connect::{Client, create_session, dial_with, exchange},
     engine::{ConnectError, Engine, call_sessionless},
 };
 use crate::{counters::SourceCounters, rpc::link::Link};
@@ -35,10 +35,30 @@ const MINOR_VERSION: u32 = 1;
 /// # Errors
 /// `Unavailable`: try again. Any other error: the source does not allow it.
 pub async fn fence(options: Nfs4Options, owners: &[String], counters: Arc<SourceCounters>) -> Result<(), SourceError> {
-    let engine = Engine::detached(options, counters);
-    let link = dial(&engine, None).await.map_err(|_| SourceError::Unavailable)?;
+    let (resolver, engine) = (counters.resolver(), Engine::detached(options, counters));
+    let link = dial_with(&engine, &resolver, None).await.map_err(|_| SourceError::Unavailable)?;
     let _closes = link.closed.clone().drop_guard();
-    let results = join_all(owners.iter().map(|owner| fence_owner(&engine, &link, owner))).await;
+    fence_on(&engine, &link, owners).await
+}
+
+impl Nfs4Connection {
+    /// As [`fence`], over this connection, for a server or proxy that accepts no second one.
+    ///
+    /// # Errors
+    /// As [`fence`].
+    pub async fn fence(
+        &self,
+        options: Nfs4Options,
+        owners: &[String],
+        counters: Arc<SourceCounters>,
+    ) -> Result<(), SourceError> {
+        let link = self.engine.links().pop().ok_or(SourceError::Unavailable)?;
+        fence_on(&Engine::detached(options, counters), &link, owners).await
+    }
+}
+
+async fn fence_on(engine: &Engine, link: &Link, owners: &[String]) -> Result<(), SourceError> {
+    let results = join_all(owners.iter().map(|owner| fence_owner(engine, link, owner))).await;
     results.into_iter().collect::<Result<(), _>>().map_err(|error| match error {
         // The source is executing one of the node's calls, or another survivor is fencing it too.
         ConnectError::Status { status: Status::Delay | Status::StaleClientid | Status::SeqMisordered, .. } => {
@@ -70,7 +90,8 @@ async fn fence_owner(engine: &Engine, link: &Link, owner: &str) -> Result<(), Co
     }
     let exchanged = exchange(engine, link, MINOR_VERSION, &arguments(0)).await?;
     client.sequence = exchanged.sequence;
-    let session = create_session(engine, &mut client, link, exchanged.clientid).await?.session;
+    // Without a back channel, which could displace that of this node's own session.
+    let session = create_session(engine, &mut client, link, exchanged.clientid, 0).await?.session;
     // The node is fenced now. What this leaves behind would expire with its lease.
     let _ = call_sessionless(engine, link, MINOR_VERSION, Op::DestroySession(DestroySessionArgs { session })).await;
     let destroy = Op::DestroyClientid(DestroyClientidArgs { clientid: exchanged.clientid });

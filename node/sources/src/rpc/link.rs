@@ -75,7 +75,8 @@ pub(crate) struct Link {
     load: AtomicUsize,
     started: Instant,
     last_received_ms: AtomicU64,
-    received: AtomicBool,
+    /// The number of reads that returned data.
+    reads: AtomicU64,
     /// A NULL call was sent and nothing has been received since.
     is_probed: AtomicBool,
 }
@@ -105,7 +106,7 @@ impl Link {
             load: AtomicUsize::new(0),
             started: Instant::now(),
             last_received_ms: AtomicU64::new(0),
-            received: AtomicBool::new(false),
+            reads: AtomicU64::new(0),
             is_probed: AtomicBool::new(false),
         });
         tokio::spawn(write_all(queued, writer, link.closed.clone()));
@@ -189,7 +190,7 @@ impl Link {
 
     /// How long nothing has been received while calls were outstanding.
     pub fn silent_for(&self) -> Duration {
-        if self.pending.lock().as_ref().is_none_or(HashMap::is_empty) {
+        if self.is_idle() {
             return Duration::ZERO;
         }
         let last_received = Duration::from_millis(self.last_received_ms.load(Ordering::Relaxed));
@@ -198,7 +199,17 @@ impl Link {
 
     /// Whether any data has been received on this connection.
     pub fn has_received(&self) -> bool {
-        self.received.load(Ordering::Relaxed)
+        self.reads() > 0
+    }
+
+    /// A number that grows whenever data is received.
+    pub fn reads(&self) -> u64 {
+        self.reads.load(Ordering::Relaxed)
+    }
+
+    /// Whether no call is outstanding.
+    pub fn is_idle(&self) -> bool {
+        self.pending.lock().as_ref().is_none_or(HashMap::is_empty)
     }
 
     fn reset_silence(&self) {
@@ -330,7 +341,7 @@ impl<R: AsyncRead + Unpin> Records<R> {
         if read == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        self.link.received.store(true, Ordering::Relaxed);
+        self.link.reads.fetch_add(1, Ordering::Relaxed);
         self.link.is_probed.store(false, Ordering::Relaxed);
         self.link.reset_silence();
         Ok(())

@@ -6,5 +6,6 @@ pub(crate) mod deadline;
 pub(crate) mod export_share;
 pub(crate) mod link;
 pub(crate) mod mark;
+pub(crate) mod path;
 pub(crate) mod split;
 pub(crate) mod tls;

@@ -1,9 +1,10 @@
 //! The health model: one list of problems for `status`, `doctor`, `top`, the live page and the metrics.
 //!
-//! A problem is a lasting condition with a severity, a cause and a remedy. Each node finds its own in [`node`] and
+//! A problem is a lasting condition with a severity, a cause and a remedy. Each node finds its own in [`node`], [`peers`] and
 //! [`sources`]; `GET /v1/problems` merges those of all nodes.
 
 mod node;
+mod peers;
 mod sources;
 
 use std::{collections::BTreeMap, fmt::Write as _, sync::Arc, time::Duration};
@@ -39,6 +40,7 @@ pub(crate) struct Problems {
 pub(super) fn known(admin: &AdminState) -> Vec<Finding> {
     let mut findings = Vec::new();
     node::add(admin, &mut findings);
+    peers::add(admin, &mut findings);
     sources::add(admin, &mut findings);
     super::addresses::add_problems(admin, &mut findings);
     findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));

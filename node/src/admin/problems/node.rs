@@ -7,13 +7,15 @@ use crate::admin::{
 };
 
 pub(super) fn add(admin: &AdminState, findings: &mut Vec<Finding>) {
-    if admin.cluster.is_some() && admin.health.is_serving() && !admin.server.may_mutate() {
+    let expects_lease = admin.cluster.as_ref().is_some_and(|cluster| !cluster.quarantined().contains_key(&cluster.me));
+    if expects_lease && admin.health.is_serving() && !admin.server.may_mutate() {
         let why = "no quorum: reads continue, but changes and locks are blocked".to_owned();
-        let advice = "Start the stopped voters with their data directories, or repair the network between the nodes.";
+        let advice = "Start the stopped voters with their data directories, or repair the network between the nodes. \
+            If they are lost for good, run `forebay recover`.";
         add_finding(findings, Severity::Critical, NO_QUORUM, why, advice);
     }
     let has_failed = admin.network.cache().is_some_and(|cache| cache.stats().degraded);
-    if let Some(cause) = admin.network.store_error().or(has_failed.then_some("its device has failed")) {
+    if let Some(cause) = admin.network.store_error().or(has_failed.then_some("its device has failed or hangs")) {
         let why = format!("the NVMe store is not in use, so the node caches in RAM only: {cause}");
         let advice = "Check --cache and the kernel log, and repair or replace the disk. A store that was unusable at the start needs a restart.";
         add_finding(findings, Severity::Critical, "nvme-degraded", why, advice);
@@ -29,6 +31,13 @@ pub(super) fn add(admin: &AdminState, findings: &mut Vec<Finding>) {
                 advice,
             );
         }
+    }
+    let has_backups = admin.backup.as_ref().is_some_and(|backup| !backup.statuses().is_empty());
+    let recovery_export = admin.health.recovery_export.lock().clone().filter(|_| has_backups);
+    if recovery_export.is_some_and(|url| admin.network.sources().iter().all(|source| source.url != url)) {
+        let why = "new nodes would not find the cluster's backups, and could form a second cluster".to_owned();
+        let advice = "Make one of the cluster's writable exports the first in every node's configuration.";
+        add_finding(findings, Severity::Warning, "backup-not-configured", why, advice);
     }
     for (name, address) in admin.server.duplicate_client_names() {
         let why = format!("two clients are named `{name}` and revoke each other's opens and locks; one is {address}");

@@ -23,8 +23,7 @@ pub(super) fn add(admin: &AdminState, findings: &mut Vec<Finding>) {
     let mut down: BTreeMap<&str, Vec<&NetworkSource>> = BTreeMap::new();
     for source in &sources {
         if source.is_overdue() {
-            let server = source.url.match_indices('/').nth(2).map_or(&source.url[..], |(end, _)| &source.url[..end]);
-            down.entry(server).or_default().push(source);
+            down.entry(source.server()).or_default().push(source);
         } else if source.root_error() != Some(SourceError::Unavailable) {
             findings.extend(root_problem(source));
         }

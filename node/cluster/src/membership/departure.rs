@@ -1,0 +1,104 @@
+//! A draining node's steps out of the ring and out of the quorum.
+//!
+//! Invariant: while the cluster has a quorum, a voter's drain ends only when the quorum no longer needs it.
+
+use std::{
+    sync::atomic::Ordering,
+    time::{Duration, Instant},
+};
+
+use forebay_meta::{Command, state::NodeState, voters};
+use tokio::time::{sleep, timeout};
+
+use super::{
+    Cluster, HEARTBEAT, HEARTBEAT_RETRY, LEAVE_TIMEOUT, VIEW_POLL_INTERVAL,
+    voters::{group_view, transfer_leadership},
+};
+
+/// A drain stops waiting once it has not reached a quorum for this long, which exceeds an election.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Cluster {
+    /// Leaves the ring gracefully, so that the new file owners need not wait for this node's lease to expire, and waits
+    /// until the quorum does not need this node. If all nodes drain, the leader waits for the others. `current_ring`
+    /// returns the ring epoch that this node currently uses.
+    pub async fn leave(&self, current_ring: impl Fn() -> u64) {
+        self.serving_tx.send_replace(false);
+        self.join_service.is_draining.store(true, Ordering::Relaxed);
+        let since_ms = self.plane.read(|state| state.now_ms);
+        let drain = async {
+            if !self.set_state(NodeState::Draining).await {
+                return;
+            }
+            // Stay up while the new file owners confirm the handoff with this node.
+            while self.view.borrow().as_ref().is_some_and(|view| view.ring.epoch > current_ring()) {
+                sleep(VIEW_POLL_INTERVAL).await;
+            }
+            sleep(HEARTBEAT).await;
+        };
+        if timeout(LEAVE_TIMEOUT, drain).await.is_err() {
+            tracing::warn!("timed out leaving the ring; peers will wait for the node lease to expire");
+        }
+        self.until_not_needed(since_ms).await;
+        let is_serving = |id| self.plane.read(|state| state.nodes.ring().members.iter().any(|(node, _)| *node == id));
+        if !transfer_leadership(self.plane.group(), is_serving).await {
+            transfer_leadership(self.plane.group(), |_| true).await;
+        }
+    }
+
+    async fn until_not_needed(&self, since_ms: u64) {
+        let began = Instant::now();
+        let (mut contact, mut has_logged) = (self.lease.borrow().map_or(began, |lease| lease.sent), false);
+        loop {
+            if matches!(timeout(LEAVE_TIMEOUT, self.plane.catch_up()).await, Ok(Ok(()))) {
+                contact = Instant::now();
+                let group = group_view(&self.plane.group().status());
+                if self.plane.read(|state| voters::may_exit(&state.nodes, &group, self.me, since_ms)) {
+                    return;
+                }
+                self.stay_draining().await;
+            } else if contact.elapsed() > QUORUM_TIMEOUT {
+                return;
+            }
+            if began.elapsed() > QUORUM_TIMEOUT && !std::mem::replace(&mut has_logged, true) {
+                tracing::info!("waiting until the other nodes have a quorum without this one, or have stopped");
+            }
+            sleep(HEARTBEAT_RETRY).await;
+        }
+    }
+
+    /// The leader shrinks the voters only for a node in the draining state. That state needs a lease, which a lost node
+    /// gets only by serving.
+    async fn stay_draining(&self) {
+        let state = self.plane.read(|state| state.nodes.node(self.me).map(|node| node.state));
+        if state == Some(NodeState::Lost) {
+            self.set_state(NodeState::Serving).await;
+        }
+        if state != Some(NodeState::Draining) {
+            self.set_state(NodeState::Draining).await;
+        }
+    }
+
+    async fn set_state(&self, state: NodeState) -> bool {
+        let command = Command::SetNodeState { node: self.me, epoch: self.epoch, state };
+        matches!(timeout(LEAVE_TIMEOUT, self.plane.propose(command)).await, Ok(Ok(_)))
+    }
+
+    /// Announces this node's shutdown, so that peers stop contacting it before its lease expires. The node must no
+    /// longer own files.
+    pub async fn announce_departure(&self) {
+        // A node that was admitted before the drain may have started since.
+        if self.plane.group().status().voters.iter().eq([&self.me.0]) && !self.is_last() {
+            let _ = timeout(QUORUM_TIMEOUT, self.until_not_needed(0)).await;
+        }
+        // If this fails, the others detect the shutdown when the lease expires.
+        self.set_state(NodeState::Lost).await;
+    }
+
+    /// Whether this node is the only voter, and no other node has a lease. After [`Cluster::close`] that cannot change,
+    /// and the local replica is the cluster's final state.
+    pub fn is_last(&self) -> bool {
+        let group = group_view(&self.plane.group().status());
+        self.plane.read(|state| voters::is_last(&state.nodes, &group, self.me))
+    }
+}

@@ -1,0 +1,39 @@
+//! `POST /v1/recover`, which a cluster node serves from the first moment of its start.
+
+use std::net::SocketAddr;
+
+use axum::{
+    Json, Router,
+    extract::{ConnectInfo, State},
+    http::{HeaderMap, StatusCode},
+    routing::post,
+};
+use serde::{Deserialize, Serialize};
+use tokio::sync::{mpsc, oneshot};
+
+use super::{access::Access, cache::Refusal};
+use crate::recovery::Request;
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RecoverRequest {
+    pub(crate) confirm_stopped: bool,
+}
+
+pub(crate) fn routes(access: Access, requests: mpsc::Sender<Request>) -> Router {
+    Router::new().route("/v1/recover", post(handle)).with_state((access, requests))
+}
+
+async fn handle(
+    State((access, requests)): State<(Access, mpsc::Sender<Request>)>,
+    ConnectInfo(caller): ConnectInfo<SocketAddr>,
+    headers: HeaderMap,
+    Json(request): Json<RecoverRequest>,
+) -> Result<String, Refusal> {
+    access.authorize_strictly(&headers, caller)?;
+    let (reply, result) = oneshot::channel();
+    // If this fails, the reply channel is dropped.
+    drop(requests.try_send(Request { is_confirmed: request.confirm_stopped, reply }));
+    let result = result.await.unwrap_or_else(|_| Err("this node is standalone, or is busy with a recovery".into()));
+    result.map_err(|reason| Refusal(StatusCode::CONFLICT, reason))
+}

@@ -1,0 +1,81 @@
+//! Keeps a new node from bootstrapping a cluster that has a backup.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use async_trait::async_trait;
+use forebay_cluster::join::Seeds;
+
+use super::{Recovery, places::Survey};
+
+/// How long the result of a search for backups is reused.
+const LIFETIME: Duration = Duration::from_secs(3);
+
+impl Recovery {
+    /// Why a new node must not bootstrap the cluster. If the backups cannot be searched, it may only if `is_first_start`.
+    async fn objection(&self, is_first_start: bool) -> Option<String> {
+        *self.alone_at.lock() = Some(Instant::now());
+        self.key.as_ref()?;
+        let recent = self.objection.lock().clone().filter(|(at, _)| at.elapsed() < LIFETIME);
+        let objection = match recent {
+            Some((_, objection)) => objection,
+            None => {
+                let objection = self.survey().await.map(|survey| Some(self.describe(&survey?)));
+                let objection =
+                    objection.map_err(|error| format!("cannot find out whether the cluster has a backup: {error}"));
+                if let Some(error) = objection.as_ref().err().filter(|_| is_first_start) {
+                    tracing::warn!("{error}; assuming a first start, because all seeds are new");
+                }
+                *self.objection.lock() = Some((Instant::now(), objection.clone()));
+                objection
+            }
+        };
+        objection.unwrap_or_else(|error| (!is_first_start).then_some(error))
+    }
+
+    fn describe(&self, survey: &Survey) -> String {
+        let place = &survey.place;
+        match &*self.failure.lock() {
+            Some((_, error)) => format!("cannot restore the cluster's backup at {place}: {error}"),
+            None if survey.is_final() => format!("restoring the final backup at {place}"),
+            None => format!(
+                "waiting for a member, because the cluster has a backup at {place} and may still run. If all its nodes \
+                 are lost, run `forebay recover` here. To start afresh, use another --cluster name"
+            ),
+        }
+    }
+
+    /// Adds the evidence of the backups to a joining node's seeds. The instances of a group are all new each time that it
+    /// grows from zero, so there that is no sign of a first start.
+    pub(crate) fn guard(self: &Arc<Self>, seeds: Arc<dyn Seeds>, is_group: bool) -> Arc<dyn Seeds> {
+        Arc::new(GuardedSeeds { seeds, is_group, recovery: Arc::downgrade(self) })
+    }
+}
+
+#[derive(Debug)]
+struct GuardedSeeds {
+    seeds: Arc<dyn Seeds>,
+    is_group: bool,
+    recovery: std::sync::Weak<Recovery>,
+}
+
+#[async_trait]
+impl Seeds for GuardedSeeds {
+    async fn names(&self) -> Result<Vec<String>, String> {
+        self.seeds.names().await
+    }
+
+    fn is_one_each(&self) -> bool {
+        self.seeds.is_one_each()
+    }
+
+    fn in_service(&self) -> Vec<String> {
+        self.seeds.in_service()
+    }
+
+    async fn objection(&self, are_all_new: bool) -> Option<String> {
+        self.recovery.upgrade()?.objection(are_all_new && !self.is_group).await
+    }
+}

@@ -1,0 +1,98 @@
+//! Decides when a node continues the cluster, and when it gives way to a node that has.
+
+use std::time::{Duration, Instant};
+
+use forebay_cluster::membership::HEARTBEAT;
+
+use super::{Recovery, Restart, places::Survey};
+use crate::backup::generations::Claimant;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// How often a node without a quorum, and a leader, look at the backups.
+const LOOK_INTERVALS: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(30));
+/// A member leaves a final backup to the node that wrote it for this long, because that node still has the locks.
+const PATIENCE: Duration = Duration::from_secs(20);
+const RETRY_DELAY: Duration = Duration::from_secs(30);
+
+impl Recovery {
+    /// Runs from before the node joins until it stops. Returns if it must restart.
+    pub(crate) async fn watch(&self) -> Restart {
+        // An earlier call was dropped because the node has joined.
+        if self.data.staged().0.exists() || self.data.is_superseded() {
+            return Restart("a recovery has begun".into());
+        }
+        let mut requests = self.requests.lock().await;
+        let (mut quorum_at, mut looked_at) = (Instant::now(), None::<Instant>);
+        loop {
+            if let Ok(Some(request)) = tokio::time::timeout(INTERVAL, requests.recv()).await
+                && let Some(restart) = self.answer(request).await
+            {
+                return restart;
+            }
+            let search = self.search.get();
+            let has_quorum = search.is_some_and(|search| search.me().has_quorum);
+            if has_quorum {
+                quorum_at = Instant::now();
+            }
+            if let Some(successor) = search.and_then(|search| search.successor()) {
+                return self.give_way(successor).await;
+            }
+            let leads = search.is_some_and(|search| search.metadata.group().status().leads);
+            let interval = if has_quorum { LOOK_INTERVALS.1 } else { LOOK_INTERVALS.0 };
+            if self.key.is_none() || has_quorum && !leads || looked_at.is_some_and(|at| at.elapsed() < interval) {
+                continue;
+            }
+            if let Ok(survey) = self.survey().await {
+                looked_at = Some(Instant::now());
+                let may_restore = search.is_none() || quorum_at.elapsed() > PATIENCE;
+                if let Some(survey) = survey
+                    && let Some(restart) = self.act_on(&survey, may_restore).await
+                {
+                    return restart;
+                }
+            }
+            if has_quorum {
+                self.places.close().await;
+            }
+        }
+    }
+
+    async fn act_on(&self, survey: &Survey, may_restore: bool) -> Option<Restart> {
+        if let Some(search) = self.search.get() {
+            // The node may have joined during the survey.
+            if search.membership().cluster.to_string() != survey.backup.cluster {
+                return None;
+            }
+            let me = Claimant::of(search.membership());
+            if let Some(claimant) = survey.generation.claimant.as_ref().filter(|claimant| claimant.supersedes(&me)) {
+                search.set_successor(claimant.node);
+                return None;
+            }
+        }
+        let has_just_failed = self.failure.lock().as_ref().is_some_and(|(at, _)| at.elapsed() < RETRY_DELAY);
+        if !may_restore || !survey.is_final() || has_just_failed {
+            return None;
+        }
+        tracing::info!(from = survey.place, "restoring the cluster's final backup");
+        let staged = async { self.stage(&survey.backup.cluster, &self.download(survey).await?, Some(survey)).await };
+        match staged.await {
+            Ok(_) => Some(Restart("the final backup is restored, and the cluster must now be claimed".into())),
+            Err(error) => {
+                tracing::error!(error = format!("{error:#}"), "cannot restore the final backup; retrying");
+                *self.failure.lock() = Some((Instant::now(), format!("{error:#}")));
+                None
+            }
+        }
+    }
+
+    async fn give_way(&self, to: u64) -> Restart {
+        if let Err(error) = self.data.mark_superseded() {
+            tracing::error!(%error, "cannot write to the data directory");
+        }
+        if self.search.get().is_some_and(|search| search.metadata.group().status().leads) {
+            // The other members learn of it at their next heartbeats.
+            tokio::time::sleep(3 * HEARTBEAT).await;
+        }
+        Restart(format!("node {to} has continued the cluster without this node, which must join it as a new node"))
+    }
+}
