@@ -171,3 +171,37 @@ fn backups_that_cannot_be_searched_prevent_a_bootstrap_unless_all_seeds_are_new(
     farm.start_with(2, &[extra, vec!["--bootstrap-expect=2".into()]].concat());
     farm.wait_for_ring();
 }
+
+#[test]
+fn members_restore_the_final_backup_if_the_last_node_is_lost() {
+    let (mut farm, extra) = three(true);
+    let cluster = farm.status(0).unwrap().cluster;
+    (0..3).for_each(|node| farm.drain(&[node]));
+    (0..2).for_each(|node| farm.start_with(node, &extra));
+    farm.wait_for_ring();
+    assert_eq!(farm.status(0).unwrap().cluster, cluster);
+}
+
+#[test]
+fn second_recovery_from_one_backup_reuses_no_numbers() {
+    let mut farm = Farm::new(1);
+    let extra = backup_args(&farm);
+    farm.start_with(0, &extra);
+    farm.wait_for_ring();
+    let backup = wait_for_backup(&farm);
+    let content = std::fs::read(&backup).unwrap();
+    let recovered = [1, 2].map(|times| {
+        farm.kill(0);
+        farm.wipe(0);
+        // The recovered cluster is lost before its first backup.
+        let files = std::fs::read_dir(backup.parent().unwrap()).unwrap().map(|entry| entry.unwrap().path());
+        files.filter(|path| path.is_file()).for_each(|path| std::fs::remove_file(path).unwrap());
+        std::fs::write(&backup, &content).unwrap();
+        farm.start_with(0, &extra);
+        farm.wait("a recovery", || farm.recover(0, true).status.success());
+        let status = farm.status(0).unwrap();
+        assert_eq!(status.epoch >> 16, times, "boot epochs");
+        status.members.unwrap().me
+    });
+    assert_eq!(recovered, [1_001, 2_001]);
+}
