@@ -11,7 +11,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// How often a node without a quorum, and a leader, look at the backups.
 const LOOK_INTERVALS: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(30));
 /// A member leaves a final backup to the node that wrote it for this long, because that node still has the locks.
-const PATIENCE: Duration = Duration::from_secs(20);
+const RESTORE_AFTER: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 impl Recovery {
@@ -44,7 +44,7 @@ impl Recovery {
             }
             if let Ok(survey) = self.survey().await {
                 looked_at = Some(Instant::now());
-                let may_restore = search.is_none() || quorum_at.elapsed() > PATIENCE;
+                let may_restore = search.is_none() || quorum_at.elapsed() > RESTORE_AFTER;
                 if let Some(survey) = survey
                     && let Some(restart) = self.act_on(&survey, may_restore).await
                 {
