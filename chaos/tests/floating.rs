@@ -152,16 +152,33 @@ fn ec2_addresses_follow_a_spot_interruption_and_a_scale_in() -> Result<()> {
     cluster
         .wait_until("the launch hooks are complete", |it| (0..4).all(|node| it.log(node).contains("hook completed")))?;
 
-    // The addresses go to the nodes that EC2 does not refuse.
-    cluster.group()?.set_failure(&net, &instances[0], "denied")?;
+    // The addresses go to the nodes that EC2 does not refuse. Only a node with the fewest is sure to be offered one.
+    let monitor = cluster.addresses()?;
+    let (moving, refused) =
+        (monitor.addresses_of(3), (0..3).min_by_key(|node| monitor.addresses_of(*node).len()).unwrap());
+    cluster.group()?.set_failure(&net, &instances[refused], "denied")?;
     cluster.set_spot_notice(3, Some(120 * SECOND));
-    let moving = cluster.addresses()?.addresses_of(3);
-    wait_for_problem(&cluster, 0, "UnauthorizedOperation", true)?;
+    wait_for_problem(&cluster, refused, "UnauthorizedOperation", true)?;
     terminate(&mut cluster, 3)?;
     moving.iter().try_for_each(|address| connect(&cluster, *address).map(drop))?;
-    cluster.group()?.set_failure(&net, &instances[0], "none")?;
+    cluster.group()?.set_failure(&net, &instances[refused], "none")?;
     wait_for_ec2(&cluster)?;
 
+    // EC2 moves an address after its reply, so the next holder must have it before the former gives it up.
+    let moving = cluster.addresses()?.addresses_of(2);
     terminate(&mut cluster, 2)?;
-    wait_for_ec2(&cluster)
+    wait_for_ec2(&cluster)?;
+    for address in moving {
+        let times = |node, what: &str| -> Vec<String> {
+            let (log, text) = (cluster.log(node), format!("{what} a floating address address={address}"));
+            log.lines()
+                .filter(|line| line.contains(&text))
+                .filter_map(|it| Some(it.split_once(' ')?.0.into()))
+                .collect()
+        };
+        let held = times(2, "holding").pop().unwrap()..times(2, "released").pop().unwrap();
+        let taken = [times(0, "holding"), times(1, "holding")].concat();
+        ensure!(taken.iter().any(|at| held.contains(at)), "{address}: held {held:?}, taken at {taken:?}");
+    }
+    Ok(())
 }

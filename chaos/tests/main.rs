@@ -12,6 +12,7 @@ mod kerberos;
 mod kernel_client;
 mod lab;
 mod scenarios;
+mod self_healing;
 mod shipped_kernel;
 mod tls;
 mod tutorial;

@@ -35,6 +35,16 @@ fn partition() -> Result<()> {
 }
 
 #[test]
+fn grey_network() -> Result<()> {
+    check(&Plan { kernels: 2, ..short("grey-network") })
+}
+
+#[test]
+fn grey_disks_with_floating_addresses() -> Result<()> {
+    check(&Plan { kernels: 2, floating: true, ..short("grey-disks") })
+}
+
+#[test]
 fn source_restart() -> Result<()> {
     check(&short("source-restart"))
 }

@@ -5,11 +5,14 @@
 //! credentials are those of the instance's role. They come from the instance metadata service, which is never reached
 //! through a proxy.
 
-use std::{error::Error, net::Ipv4Addr, time::Duration};
+use std::{collections::BTreeSet, error::Error, net::Ipv4Addr, time::Duration};
 
 use aws_config::{BehaviorVersion, Region, SdkConfig, retry::RetryConfig, timeout::TimeoutConfig};
 use aws_credential_types::provider::error::CredentialsError;
-use aws_sdk_autoscaling::error::{ProvideErrorMetadata, SdkError};
+use aws_sdk_autoscaling::{
+    error::{ProvideErrorMetadata, SdkError},
+    types::{AutoScalingGroup, LifecycleState},
+};
 use aws_smithy_http_client::{
     Connector,
     proxy::ProxyConfig,
@@ -28,7 +31,7 @@ use crate::{
     lifecycle::Hook,
     metrics::Datum,
     peers::Instance,
-    query_api,
+    query_api::{self, escape},
     role::Role,
 };
 
@@ -41,6 +44,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(12);
 const ATTEMPTS_MAX: u32 = 3;
 /// Backoff before the second attempt of a call made without the SDK. It doubles before the third.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// EC2 accepts 200 values in all filters of a request.
+const FILTER_VALUES_MAX: usize = 100;
 /// The AWS default heartbeat timeout, assumed for a hook that reports none.
 const HOOK_SECONDS: i32 = 3_600;
 
@@ -96,17 +101,60 @@ impl Aws {
 
     /// Describes a group. The result is empty if the group does not exist.
     pub async fn group(&self, name: &str) -> Result<Group, Failure> {
-        let response = self.scaling.describe_auto_scaling_groups().auto_scaling_group_names(name).send().await;
-        let found = response.map_err(failure)?.auto_scaling_groups.unwrap_or_default().into_iter().next();
-        Ok(found.map_or_else(Group::default, |group| {
-            let state = |state: Option<aws_sdk_autoscaling::types::LifecycleState>| {
-                state.map(|state| state.as_str().to_owned()).unwrap_or_default()
-            };
+        Ok(self.describe_group(name).await?.map_or_else(Group::default, |group| {
+            let state =
+                |state: Option<LifecycleState>| state.map(|state| state.as_str().to_owned()).unwrap_or_default();
             let instances = group.instances.unwrap_or_default().into_iter();
             let instances = instances
                 .filter_map(|found| Some(Instance { id: found.instance_id?, state: state(found.lifecycle_state) }));
             Group { instances: instances.collect(), target_groups: group.target_group_arns.unwrap_or_default() }
         }))
+    }
+
+    async fn describe_group(&self, name: &str) -> Result<Option<AutoScalingGroup>, Failure> {
+        let response = self.scaling.describe_auto_scaling_groups().auto_scaling_group_names(name).send().await;
+        Ok(response.map_err(failure)?.auto_scaling_groups.unwrap_or_default().into_iter().next())
+    }
+
+    /// The instances in service, or none while the group launches, terminates or must replace any.
+    pub(crate) async fn settled_instances(&self, group: &str) -> Result<Vec<String>, Failure> {
+        let mut instances = self.describe_group(group).await?.and_then(|group| group.instances).unwrap_or_default();
+        instances.retain(|instance| instance.lifecycle_state != Some(LifecycleState::Standby));
+        let is_settled = instances.iter().all(|instance| {
+            let is_healthy = instance.health_status().is_some_and(|status| status.eq_ignore_ascii_case("healthy"));
+            is_healthy && instance.lifecycle_state == Some(LifecycleState::InService)
+        });
+        Ok(instances.into_iter().filter_map(|instance| instance.instance_id).filter(|_| is_settled).collect())
+    }
+
+    pub(crate) async fn set_unhealthy(&self, instance: &str) -> Result<(), Failure> {
+        let call = self.scaling.set_instance_health().instance_id(instance).health_status("Unhealthy");
+        call.should_respect_grace_period(false).send().await.map_err(failure).map(drop)
+    }
+
+    /// Those of `ids` that EC2 reports in one of `states`. Unlike a list of IDs, a filter may name unknown instances.
+    pub(crate) async fn instances_in(
+        &self,
+        domain: &str,
+        ids: &BTreeSet<String>,
+        states: &[&str],
+    ) -> Result<BTreeSet<String>, Failure> {
+        let filter = |number: u8, name: &str, values: &[&str]| -> String {
+            let value = |(at, value): (usize, &&str)| format!("&Filter.{number}.Value.{}={}", at + 1, escape(value));
+            [format!("&Filter.{number}.Name={name}")].into_iter().chain(values.iter().enumerate().map(value)).collect()
+        };
+        let mut found = BTreeSet::new();
+        for ids in ids.iter().map(String::as_str).collect::<Vec<_>>().chunks(FILTER_VALUES_MAX) {
+            let filters = filter(1, "instance-id", ids) + &filter(2, "instance-state-name", states);
+            let body =
+                self.post(("ec2", domain), &format!("Action=DescribeInstances&Version=2016-11-15{filters}")).await?;
+            if !body.contains("</DescribeInstancesResponse>") || body.contains("<nextToken>") {
+                return Err(Failure { reason: Reason::Failing, why: "the response is incomplete".into() });
+            }
+            let is_found = |id: &&&str| body.contains(&format!("<instanceId>{id}</instanceId>"));
+            found.extend(ids.iter().filter(is_found).map(|id| (*id).to_owned()));
+        }
+        Ok(found)
     }
 
     pub async fn hooks(&self, group: &str) -> Result<Vec<Hook>, Failure> {
@@ -137,18 +185,18 @@ impl Aws {
 
     /// Publishes metrics to CloudWatch. `domain` is the service domain of this AWS partition.
     pub async fn publish(&self, publisher: &Publisher, domain: &str, data: &[Datum]) -> Result<(), Failure> {
-        self.post(("monitoring", domain), &publisher.form(data)).await
+        self.post(("monitoring", domain), &publisher.form(data)).await.map(drop)
     }
 
     /// Moves a secondary private address to a network interface. EC2 completes the move after it has replied.
     pub(crate) async fn assign_address(&self, domain: &str, interface: &str, address: Ipv4Addr) -> Result<(), Failure> {
         let action = "Action=AssignPrivateIpAddresses&Version=2016-11-15&AllowReassignment=true";
-        let form = format!("{action}&NetworkInterfaceId={}&PrivateIpAddress.1={address}", query_api::escape(interface));
-        self.post(("ec2", domain), &form).await
+        let form = format!("{action}&NetworkInterfaceId={}&PrivateIpAddress.1={address}", escape(interface));
+        self.post(("ec2", domain), &form).await.map(drop)
     }
 
-    /// Makes a call without the SDK, with retries.
-    async fn post(&self, service: (&str, &str), form: &str) -> Result<(), Failure> {
+    /// Makes a call without the SDK, with retries. Returns the body of the response.
+    async fn post(&self, service: (&str, &str), form: &str) -> Result<String, Failure> {
         let mut attempts = 1;
         loop {
             let put = query_api::post(&self.config, &self.connector, service, form.to_owned());

@@ -4,6 +4,8 @@
 //! once the instance metadata service has identified the instance, and only if it is in a group or the caller requests
 //! peers or publishes metrics.
 
+mod instances;
+
 use std::{
     net::{IpAddr, Ipv4Addr},
     sync::{Arc, OnceLock},
@@ -17,7 +19,7 @@ use tokio::sync::{OnceCell, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    aws::{Aws, Membership},
+    aws::{Aws, Group, Membership},
     cloudwatch::Publisher,
     errors::{FailingCall, FailingCalls, Failure, Reason},
     imds::{Imds, ImdsError},
@@ -53,6 +55,11 @@ pub trait Node: Send + Sync + 'static {
     /// Whether the node's `/healthz` returns 200.
     fn serves(&self) -> bool;
     fn figures(&self) -> MetricSample;
+
+    /// On the leader, the seeds of the members that do not serve. The group replaces one that stays so.
+    fn broken_peers(&self) -> Vec<String> {
+        Vec::new()
+    }
 }
 
 /// The controller's status, for display.
@@ -208,7 +215,7 @@ impl Fleet {
         self.in_service.lock().clone()
     }
 
-    async fn fetch_peers(&self, port: u16) -> Result<Vec<String>, Failure> {
+    async fn group_name(&self) -> Result<String, Failure> {
         let (aws, machine) = self.aws().await?;
         let cached = self.observed.lock().0.clone();
         let membership = match cached {
@@ -218,12 +225,21 @@ impl Fleet {
                 why: format!("{} is not in an Auto Scaling group", machine.instance),
             })?,
         };
-        let group = self.failing.record("DescribeAutoScalingGroups", aws.group(&membership.group).await)?;
+        Ok(membership.group)
+    }
+
+    async fn own_group(&self) -> Result<Group, Failure> {
+        let name = self.group_name().await?;
+        self.failing.record("DescribeAutoScalingGroups", self.aws().await?.0.group(&name).await)
+    }
+
+    async fn fetch_peers(&self, port: u16) -> Result<Vec<String>, Failure> {
+        let (machine, group) = (self.aws().await?.1, self.own_group().await?);
         let in_service = group.instances.iter().filter(|instance| instance.state == "InService");
         *self.in_service.lock() = in_service.map(|instance| peers::name(&instance.id, &machine.region)).collect();
         peers::seeds(&group.instances, machine, port).ok_or_else(|| Failure {
             reason: Reason::Refused,
-            why: format!("Auto Scaling group {} does not list {} yet", membership.group, machine.instance),
+            why: format!("its Auto Scaling group does not list {} yet", machine.instance),
         })
     }
 
@@ -260,6 +276,7 @@ impl Fleet {
     pub fn monitor(self: &Arc<Self>, node: Arc<dyn Node>, publisher: Option<Publisher>) {
         // This is called once per process.
         let _ = self.node.set(node);
+        self.spawn(Self::replace_broken);
         if let Some(publisher) = publisher {
             self.spawn(async move |fleet| fleet.publish(&publisher).await);
         }

@@ -20,13 +20,13 @@ use aws_smithy_types::{body::SdkBody, byte_stream::ByteStream};
 
 use crate::errors::{Failure, Reason};
 
-/// Sends a URL-encoded form once. `domain` is the service domain of this AWS partition.
+/// Sends a URL-encoded form once, and returns the body of the response. `domain` is the service domain of this AWS partition.
 pub(crate) async fn post(
     config: &SdkConfig,
     connector: &SharedHttpConnector,
     (service, domain): (&str, &str),
     form: String,
-) -> Result<(), Failure> {
+) -> Result<String, Failure> {
     let region = config.region().map(ToString::to_string).unwrap_or_default();
     let regional = || format!("https://{service}.{region}.{domain}");
     let endpoint = config.endpoint_url().map_or_else(regional, ToOwned::to_owned);
@@ -39,7 +39,8 @@ pub(crate) async fn post(
         response.map_err(|error| Failure { reason: Reason::Unreachable, why: format!("{url}: {error:?}") })?;
     let status = response.status();
     let bytes = ByteStream::new(response.into_body()).collect().await.map(|body| body.to_vec()).unwrap_or_default();
-    check_response(status, &String::from_utf8_lossy(&bytes))
+    let body = String::from_utf8_lossy(&bytes).into_owned();
+    check_response(status, &body).map(|()| body)
 }
 
 fn signing_failure(error: impl ToString) -> Failure {

@@ -1,4 +1,5 @@
-# A node may describe its own group, complete its hooks, read its secrets or create missing ones, and publish metrics.
+# A node may describe its own group and instances, complete its hooks, report broken instances, read its secrets or create
+# missing ones, and publish metrics.
 # It also accepts Session Manager logins. AmazonSSMManagedInstanceCore is too broad for that, because it allows reading
 # every parameter in the account.
 

@@ -11,6 +11,9 @@ instance's own /healthz; secondary addresses move between interfaces;
 troubles can be made for each instance. A test does that by GET requests:
 
     /lab/terminate?instance=i-…            the group lets the instance go: out of the balancer first, then into the termination hook
+    /lab/reclaim?instance=i-…              EC2 terminates the instance at once; the group lists it until it has noticed
+    /lab/detach?instance=i-…               the instance leaves the group and keeps running
+    /lab/attach?instance=i-…               a detached instance enters the launch hook
     /lab/trouble?instance=i-…&kind=KIND    its calls are answered so from now on: throttled, failing, expired, denied, none
     /lab/events                            what happened, as JSON: seconds since the start, instance, what
     /lab/metrics                           what was published to CloudWatch
@@ -33,6 +36,7 @@ from moto.cloudwatch.models import cloudwatch_backends
 from moto.core import DEFAULT_ACCOUNT_ID
 from moto.core.responses import ActionResult, EmptyResult
 from moto.ec2.exceptions import EC2ClientError
+from moto.ec2.models import ec2_backends
 from moto.ec2.responses.elastic_network_interfaces import ElasticNetworkInterfaces
 from moto.elbv2 import models as balancer
 from moto.elbv2.models import elbv2_backends
@@ -43,6 +47,8 @@ REGION = "eu-west-1"
 GROUP = "farm"
 # The delay between deregistration from the load balancer and the termination hook.
 DEREGISTRATION_SECONDS = 3
+# How long the group takes to notice that an instance is terminated.
+NOTICE_SECONDS = 60
 
 TROUBLES = {
     "throttled": (400, "Throttling", "Rate exceeded"),
@@ -68,6 +74,7 @@ class Journey:
         self.events = []
         self.until = {}
         self.target_group = None
+        self.detached = {}
 
     def backend(self):
         return autoscaling_backends[DEFAULT_ACCOUNT_ID][REGION]
@@ -131,6 +138,24 @@ class Journey:
                 elbv2_backends[DEFAULT_ACCOUNT_ID][REGION].deregister_targets(self.target_group, [{"Id": instance}])
         hook = (instance, "Terminating:Wait", "TERMINATING")
         threading.Timer(DEREGISTRATION_SECONDS if self.target_group else 0, self.wait_in, hook).start()
+
+    def detach(self, instance: str) -> None:
+        with self.lock:
+            for state in self.backend().describe_auto_scaling_instances([instance]):
+                self.backend().autoscaling_groups[GROUP].instance_states.remove(state)
+                self.detached[instance] = state
+            self.until.pop(instance, None)
+
+    def attach(self, instance: str) -> None:
+        with self.lock:
+            if instance in self.detached:
+                self.backend().autoscaling_groups[GROUP].instance_states.append(self.detached.pop(instance))
+                self.wait_in(instance, "Pending:Wait", "LAUNCHING")
+
+    def reclaim(self, instance: str) -> None:
+        machine = ec2_backends[DEFAULT_ACCOUNT_ID][REGION].get_instance(instance)
+        machine._state.name, machine._state.code = "terminated", 48
+        threading.Timer(NOTICE_SECONDS, self.detach, [instance]).start()
 
     def watch(self):
         """Times out hooks that are not completed."""
@@ -210,6 +235,13 @@ def record_lifecycle_action_heartbeat(self):
     return EmptyResult()
 
 
+def set_instance_health(self: AutoScalingResponse) -> ActionResult:
+    instance, status = self._get_param("InstanceId"), self._get_param("HealthStatus")
+    JOURNEY.state(instance).health_status = status
+    JOURNEY.note(instance, status.lower())
+    return EmptyResult()
+
+
 def opinion_by_health_check(addresses):
     """Health-checks the instance, as a real load balancer does."""
     known = balancer.FakeTargetGroup.health_for
@@ -258,6 +290,15 @@ class Port:
 
     def terminate(self, instance):
         JOURNEY.terminate(instance)
+
+    def reclaim(self, instance: str) -> None:
+        JOURNEY.reclaim(instance)
+
+    def detach(self, instance: str) -> None:
+        JOURNEY.detach(instance)
+
+    def attach(self, instance: str) -> None:
+        JOURNEY.attach(instance)
 
     def trouble(self, instance, kind):
         if kind != "none" and kind not in TROUBLES:
@@ -348,6 +389,7 @@ def main():
 
     AutoScalingResponse.complete_lifecycle_action = complete_lifecycle_action
     AutoScalingResponse.record_lifecycle_action_heartbeat = record_lifecycle_action_heartbeat
+    AutoScalingResponse.set_instance_health = set_instance_health
     ElasticNetworkInterfaces.assign_private_ip_addresses = assign_private_ip_addresses
     host, port = arguments.listen.rsplit(":", 1)
     url = f"http://{arguments.listen}"

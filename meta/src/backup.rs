@@ -26,6 +26,7 @@ pub struct BackupMark {
     identity: u64,
     all: u64,
     epoch: u32,
+    machines: usize,
 }
 
 impl BackupMark {
@@ -63,6 +64,7 @@ impl MetadataStore {
             identity: changed(&identity),
             all: changed(&TRACKED_TABLES),
             epoch: self.read(|state| state.epoch),
+            machines: self.read(|state| state.nodes.machines().len()),
         }
     }
 
@@ -89,17 +91,29 @@ pub fn restore(
     mode: RestoreMode,
     next: impl FnMut() -> io::Result<Option<Bytes>>,
 ) -> Result<RestoreSummary, StoreRestoreError> {
-    restore_with_gaps(data_dir, mode, Gaps::times(1), next)
+    restore_with(data_dir, mode, Gaps::times(1), seed, next)
 }
 
-/// As [`restore`], with other gaps in the numbering.
+/// Creates a store's directory from the chunks of a snapshot.
+pub type Seed = fn(&Path, &mut dyn FnMut() -> io::Result<Option<Bytes>>) -> Result<(), StoreRestoreError>;
+
+/// The [`Seed`] for a real disk.
+///
+/// # Errors
+/// As [`raft::seed`].
+pub fn seed(directory: &Path, next: &mut dyn FnMut() -> io::Result<Option<Bytes>>) -> Result<(), StoreRestoreError> {
+    Ok(raft::seed(directory, next)?)
+}
+
+/// As [`restore`], with other gaps in the numbering or on another disk.
 ///
 /// # Errors
 /// As [`restore`].
-pub fn restore_with_gaps(
+pub fn restore_with(
     data_dir: &Path,
     mode: RestoreMode,
     gaps: Gaps,
+    seed: Seed,
     mut next: impl FnMut() -> io::Result<Option<Bytes>>,
 ) -> Result<RestoreSummary, StoreRestoreError> {
     if MetadataStore::exists(data_dir) {
@@ -108,7 +122,7 @@ pub fn restore_with_gaps(
     let directory = data_dir.join(DIRECTORY);
     private_directory(&directory).map_err(|error| StoreRestoreError::Io(directory.clone(), error))?;
     let result = Restorer { decoder: ChunkDecoder::default(), restore: Restore::with_gaps(mode, gaps) }
-        .run(&directory, &mut next);
+        .run(&directory, seed, &mut next);
     if result.is_err()
         && let Err(error) = std::fs::remove_dir_all(&directory)
     {
@@ -117,22 +131,22 @@ pub fn restore_with_gaps(
     result
 }
 
-/// Returns the metadata store's time in a backup. Unlike the wall clock, it orders the backup and the replicas.
+/// Returns the part of a backup's state that is in [`Table::Facts`]: the time, the cluster version and the machines.
 ///
 /// # Errors
 /// Fails if the backup cannot be read.
-pub fn time_of(mut next: impl FnMut() -> io::Result<Option<Bytes>>) -> Result<u64, StoreRestoreError> {
+pub fn facts_of(mut next: impl FnMut() -> io::Result<Option<Bytes>>) -> Result<State, StoreRestoreError> {
     let (mut decoder, mut state) = (ChunkDecoder::default(), State::default());
     while let Some(chunk) = next().map_err(StoreRestoreError::Copy)? {
         let Decoded::Rows(rows) = decoder.chunk(&chunk)? else { continue };
         for row in rows.into_iter().filter(|row| row.table >= Table::Facts as u8) {
             if row.table > Table::Facts as u8 {
-                return Ok(state.now_ms);
+                return Ok(state);
             }
             state.load(row.table, row.key, row.value).map_err(InvalidBackup::from)?;
         }
     }
-    Ok(state.now_ms)
+    Ok(state)
 }
 
 /// A restore in progress. Rows pass through a spool file, because the first chunk of the new state names the bootstrap
@@ -146,6 +160,7 @@ impl Restorer {
     fn run(
         mut self,
         directory: &Path,
+        seed: Seed,
         next: &mut impl FnMut() -> io::Result<Option<Bytes>>,
     ) -> Result<RestoreSummary, StoreRestoreError> {
         // The bootstrap node's ID is known only after the last row, so spool the rows until then.
@@ -180,7 +195,7 @@ impl Restorer {
         encoder.finish().iter().try_for_each(|chunk| spool.put(chunk))?;
         let mut first = Some(ChunkEncoder::new(&raft::bootstrap_position(summary.founder.0)?).1);
         spool.rewind()?;
-        raft::seed(directory, || match first.take() {
+        seed(directory, &mut || match first.take() {
             Some(first) => Ok(Some(first)),
             None => spool.take(),
         })?;

@@ -1,12 +1,11 @@
 //! The names of earlier releases. Each module is re-exported where its items were.
 
-use std::{io::Read, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use forebay_cluster::{membership::Cluster, options::ClusterConfig};
 use forebay_meta::MetadataStore;
 use forebay_server::{files::ExportOptions, server::Server};
 use rustls::ClientConfig;
-use tokio::sync::mpsc;
 
 use crate::{
     admin::{
@@ -17,11 +16,6 @@ use crate::{
             recorder::{Recorder, Sums},
             view::{EventView, NodeReport},
         },
-    },
-    backup::{
-        RecoveryKey,
-        format::{Decryptor, Encryptor, FormatError, Header},
-        scheduler::{BackupProducer, BackupScheduler, BackupStatus},
     },
     config::ExportConfig,
     encryption::Validity,
@@ -67,50 +61,6 @@ impl Recorder {
     #[deprecated(note = "use `recent`")]
     pub fn lately(&self) -> (Sums, f64) {
         self.recent()
-    }
-}
-
-impl BackupProducer {
-    #[doc(hidden)]
-    #[deprecated(note = "use `backup`")]
-    pub async fn copy(&self, made_ms: u64) -> Result<mpsc::Receiver<Result<Vec<u8>, String>>, String> {
-        self.backup(made_ms).await
-    }
-}
-
-impl BackupScheduler {
-    #[doc(hidden)]
-    #[deprecated(note = "use `producer`")]
-    pub fn copier(&self) -> &BackupProducer {
-        self.producer()
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `statuses`")]
-    pub fn standings(&self) -> Vec<BackupStatus> {
-        self.statuses()
-    }
-}
-
-impl Header {
-    #[doc(hidden)]
-    #[deprecated(note = "use `BYTES_MAX`")]
-    pub const WITHIN: usize = Self::BYTES_MAX;
-}
-
-impl Encryptor {
-    #[doc(hidden)]
-    #[deprecated(note = "use `start`")]
-    pub fn begin(key: &RecoveryKey, header: &Header) -> Result<(Self, Vec<u8>), FormatError> {
-        Self::start(key, header)
-    }
-}
-
-impl<R: Read> Decryptor<R> {
-    #[doc(hidden)]
-    #[deprecated(note = "use `header`")]
-    pub fn head(&self) -> &Header {
-        self.header()
     }
 }
 

@@ -267,6 +267,11 @@ impl Exports {
         }
     }
 
+    /// Whether the rule with this key has discovered any export.
+    pub(crate) fn has_discovered(&self, rule: &str) -> bool {
+        self.applied_rows().values().any(|record| table::origin(record) == Some(rule))
+    }
+
     /// The warnings for the discovery rules that admit every client.
     pub(crate) fn open_rules(&self) -> Vec<String> {
         let rows = self.applied_rows();

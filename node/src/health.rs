@@ -32,8 +32,10 @@ pub struct Health {
     failed: AtomicU32,
     drain: CancellationToken,
     pub(crate) floating: Mutex<FloatingHealth>,
-    /// The URL at which a node with this configuration looks for backups first; empty if it looks nowhere.
-    pub(crate) recovery_export: Mutex<Option<String>>,
+    /// What the last reload of the configuration has not applied.
+    pub(crate) unapplied: Mutex<Option<String>>,
+    /// Set once a cluster node has started.
+    pub(crate) recovery: std::sync::OnceLock<std::sync::Arc<forebay_recovery::Recovery>>,
 }
 
 /// This node's floating addresses, for the health model.

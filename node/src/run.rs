@@ -16,6 +16,7 @@ use anyhow::Context as _;
 use forebay_cache::handoff;
 use forebay_cluster::membership::Cluster;
 use forebay_meta::{MetadataStore, state::Identity};
+use forebay_recovery::Recovery;
 use forebay_server::{front::listener, server::Server};
 use forebay_telemetry::trace::export::Exporter;
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -29,7 +30,7 @@ use crate::{
     exports::Exports,
     fleet::{Fleet, MonitoredNode},
     floating::Floating,
-    recovery::Recovery,
+    recovery::BackupExports,
     source::network::RemoteSources,
 };
 
@@ -90,8 +91,9 @@ pub(crate) async fn start_with(
         }
         return started;
     };
-    let recovery =
-        Recovery::new(cluster.name.clone(), &config, storage::without_cache(&config, interop).await?, requests);
+    let exports = BackupExports::new(&config, storage::without_cache(&config, interop).await?);
+    let (home, places) = ((cluster.name.clone(), config.data_dir.clone()), exports.places(&config));
+    let recovery = Recovery::new(home, config.backup.key.clone(), (places, exports.clone()), config.grace, requests);
     Box::pin(recovery.settle(&status)).await?;
     status.send_replace("waiting for a quorum of the cluster".into());
     let joining = Box::pin(membership::join(cluster, &config, fleet.as_ref(), &recovery));
@@ -108,7 +110,8 @@ pub(crate) async fn start_with(
         cluster.plane.close().await;
     }
     let node = started?;
-    recovery.attach(node.network.clone(), &node.health);
+    *exports.network.lock() = node.network.clone();
+    node.health.recovery.get_or_init(|| recovery.clone());
     Ok(Node { recovery: Some(recovery), ..node })
 }
 

@@ -16,11 +16,11 @@ use tokio::{
 };
 
 use crate::{
-    fleet::Serving,
     history::{History, Observation, Register},
     liveness::{Call, Liveness},
     network::MACHINES,
     node::Node,
+    process::Serving,
     source::{DIRECTORIES, FILES, is_replaced, offset, value_of},
 };
 
@@ -275,6 +275,10 @@ impl Client {
                 };
                 propose(node, Command::RecordClientAfter { record, known: None }).await?;
             }
+        }
+        // The NFS server's grace period.
+        if is_lock && node.cluster.plane.read(|state| state.awaits_restored_clients()) {
+            return Err(SourceError::Unavailable);
         }
         let file = FileKey::from_u128(1).expect("it is not zero");
         let (range, owner) = (Range { first: 0, last: 0 }, StateOwner { clientid, name });

@@ -1,16 +1,16 @@
-//! The faults. Each begins in a whole cluster, and leaves nodes that can reach each other and the source.
+//! The faults. Each begins in a whole cluster. Those here leave nodes that can reach each other and the source.
 
 use std::time::Duration;
 
 use clap::ValueEnum;
 use fastrand::Rng;
-use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use crate::{
     fleet::Fleet,
     liveness::{Liveness, STALL_MAX},
     network::MACHINES,
+    outages::{Outage, drain},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -33,11 +33,33 @@ pub(crate) enum Fault {
     StallDisk,
     /// A machine cannot reach the source.
     CutSource,
+    /// Two to five machines lose power, among them two voters, and return with their disks.
+    PowerCut,
+    /// The same machines vanish. New ones start, at first in two halves.
+    LoseQuorum,
+    /// The same machines stop. An operator recovers the cluster, and then they return with their disks.
+    OldNodesReturn,
+    /// All nodes drain. They return with or without their disks, at first in two halves.
+    ScaleToZero,
+    /// A planted fault: three new nodes that know nothing of the cluster bootstrap another.
+    SecondBootstrap,
 }
 
 impl Fault {
     /// Returns when the fault has ended.
-    pub(crate) async fn inject(self, fleet: &mut Fleet, liveness: &Liveness, random: &mut Rng) {
+    pub(crate) async fn inject(self, fleet: &Fleet, liveness: &Liveness, random: &mut Rng) {
+        let outage = || Outage::begin(fleet, liveness, format!("{self:?}"));
+        match self {
+            Self::PowerCut => outage().power_cut(random).await,
+            Self::LoseQuorum => outage().lose_quorum(random).await,
+            Self::OldNodesReturn => outage().old_nodes_return(random).await,
+            Self::ScaleToZero => outage().scale_to_zero(random).await,
+            Self::SecondBootstrap => outage().second_bootstrap().await,
+            _ => self.inject_in_minority(fleet, liveness, random).await,
+        }
+    }
+
+    async fn inject_in_minority(self, fleet: &Fleet, liveness: &Liveness, random: &mut Rng) {
         let first = random.usize(..MACHINES);
         let mut victims: Vec<usize> = (0..MACHINES).filter(|machine| *machine != first).collect();
         random.shuffle(&mut victims);
@@ -54,18 +76,17 @@ impl Fault {
         let roles: Vec<_> = victims.iter().map(|machine| fleet.describe(*machine)).collect();
         let description = format!("{self:?} of {} for {duration:.1?}", roles.join(" and "));
         fleet.trace.log(description.clone());
-        liveness.begin(description, victims.clone());
+        liveness.begin(description, victims.clone(), STALL_MAX);
         match self {
-            Self::Kill => fleet.end(fleet.withdraw(first)),
+            Self::Kill => fleet.machines[first].end(),
             Self::Replace => {
-                fleet.network.isolate(first);
-                fleet.end(fleet.withdraw(first));
+                fleet.network.split(&[first]);
+                fleet.machines[first].end();
             }
             Self::Drain | Self::DrainSeveral => {
-                let mut delay = |machine| Duration::from_millis(if machine == first { 0 } else { random.u64(..2_000) });
-                join_all(victims.iter().map(|machine| drain(fleet, *machine, delay(*machine)))).await;
+                drain(fleet, &victims, random).await;
             }
-            Self::Isolate => fleet.network.isolate(first),
+            Self::Isolate => fleet.network.split(&[first]),
             Self::OneWay => {
                 let is_mute = random.bool();
                 for other in (0..MACHINES).filter(|other| *other != first) {
@@ -78,6 +99,7 @@ impl Fault {
             }
             Self::StallDisk => fleet.stall_disk(first, true),
             Self::CutSource => fleet.cut_source(first, true),
+            _ => unreachable!("{self:?} is an outage"),
         }
         sleep(duration).await;
         fleet.trace.log("the fault ends".into());
@@ -86,21 +108,14 @@ impl Fault {
             match self {
                 Self::Kill | Self::Replace | Self::Drain | Self::DrainSeveral => {
                     if self == Self::Replace || (self != Self::Kill && random.bool()) {
-                        fleet.replace_disk(machine);
+                        fleet.terminate(machine);
                     }
                     fleet.start(machine);
                 }
                 Self::StallDisk => fleet.stall_disk(machine, false),
                 Self::CutSource => fleet.cut_source(machine, false),
-                Self::Isolate | Self::OneWay | Self::Partial => {}
+                _ => {}
             }
         }
     }
-}
-
-async fn drain(fleet: &Fleet, machine: usize, delay: Duration) {
-    sleep(delay).await;
-    let node = fleet.withdraw(machine);
-    node.leave().await;
-    fleet.end(node);
 }

@@ -1,121 +1,102 @@
-//! The machines, with their disks and the processes that they run.
+//! The machines, and the operator or the Auto Scaling group that manages them.
 
-use std::{
-    collections::BTreeSet,
-    path::{Path, PathBuf},
-    sync::{Arc, atomic::Ordering},
-};
+use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
 use fastrand::Rng;
-use forebay_fixtures::{model::Files, upstream::Upstream};
-use forebay_meta::raft::simulated::Disk;
-use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair};
+use forebay_fixtures::model::Files;
+use forebay_recovery::{Request, backup::RecoveryKey};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::{
+    drive::Drive,
+    group::{self, Group},
     network::{MACHINES, Network},
     node::{Node, VOTERS},
+    process::{Machine, Serving, World},
     trace::Trace,
-    wire::Wire,
 };
 
-const SOURCE_LATENCY_US: u64 = 5_000;
-
-/// The node of each machine, while it accepts clients.
-pub(crate) type Serving = [Option<Arc<Node>>; MACHINES];
-
-struct Machine {
-    may_vote: bool,
-    /// For the node's key and membership record, which are real files.
-    data_dir: PathBuf,
-    disk: Arc<Disk>,
-    /// The process's ends of the network and of the path to the source.
-    process: Option<(Wire, Arc<Upstream>)>,
-}
+const OPERATOR_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) struct Fleet {
-    pub(crate) network: Arc<Network>,
-    pub(crate) trace: Arc<Trace>,
-    machines: Vec<Machine>,
-    serving: watch::Sender<Serving>,
-    files: Files,
-    random: Rng,
+    world: Arc<World>,
+    pub(crate) machines: Vec<Arc<Machine>>,
+    /// `None`: the seeds are fixed, and only an operator recovers the cluster.
+    pub(crate) group: Option<Arc<Group>>,
+}
+
+impl std::ops::Deref for Fleet {
+    type Target = World;
+
+    fn deref(&self) -> &World {
+        &self.world
+    }
 }
 
 impl Fleet {
     /// In most fleets, the machines beyond the number of voters are Spot instances, which vote only if they must.
     pub(crate) fn new(home: &Path, files: Files, trace: Arc<Trace>, mut random: Rng) -> Self {
-        let on_demand = if random.u8(..4) == 0 { MACHINES } else { VOTERS };
-        trace.log(format!("machines from {on_demand} on are Spot instances"));
-        let machine = |number: usize| Machine {
-            may_vote: number < on_demand,
-            data_dir: home.join(number.to_string()),
-            disk: Arc::default(),
-            process: None,
+        let (on_demand, group) =
+            (if random.u8(..4) == 0 { MACHINES } else { VOTERS }, random.bool().then(Arc::default));
+        trace.log(format!("machines from {on_demand} on are Spot instances; in a group: {}", group.is_some()));
+        let network = Arc::new(Network::new(trace.clone(), random.fork()));
+        let world = Arc::new(World { network, trace, serving: watch::Sender::default(), files });
+        let machine = |number: usize| {
+            let drive = Drive::new(home.join(number.to_string()), random.fork());
+            let (may_vote, world) = (number < on_demand, world.clone());
+            Arc::new(Machine { number, may_vote, drive, world, process: Mutex::default() })
         };
-        let (network, machines) = (Arc::new(Network::new(trace.clone(), random.fork())), (0..MACHINES).map(machine));
-        let mut fleet =
-            Self { network, trace, machines: machines.collect(), serving: watch::Sender::default(), files, random };
-        (0..MACHINES).for_each(|machine| fleet.replace_disk(machine));
-        fleet
+        Self { machines: (0..MACHINES).map(machine).collect(), world, group }
     }
 
     pub(crate) fn serving(&self) -> watch::Receiver<Serving> {
         self.serving.subscribe()
     }
 
-    /// The new disk has only a node key. That comes from the seed, because it decides which node founds the cluster.
-    pub(crate) fn replace_disk(&mut self, machine: usize) {
-        let bytes: [u8; 32] = std::array::from_fn(|_| self.random.u8(1..128));
-        #[allow(deprecated, reason = "ring has no other way to make a key from given bytes")]
-        let random = ring::test::rand::FixedSliceRandom { bytes: &bytes };
-        let key =
-            EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, &random).expect("the scalar is in range");
-        let directory = self.machines[machine].data_dir.join("cluster");
-        let _ = std::fs::remove_dir_all(&directory);
-        std::fs::create_dir_all(&directory).expect("the directory is the run's own");
-        std::fs::write(directory.join("node.key"), format!("{:?}", key.as_ref())).expect("the directory is new");
-        self.machines[machine].disk = Arc::default();
+    /// Terminates a machine that has stopped. The next one at its address has an empty disk.
+    pub(crate) fn terminate(&self, machine: usize) {
+        self.trace.log(format!("machine {machine} is terminated"));
+        self.machines[machine].drive.wipe();
+        self.group.iter().for_each(|group| group.terminate(machine));
     }
 
-    pub(crate) fn start(&mut self, number: usize) {
-        let machine = &mut self.machines[number];
-        let wire = Wire::new(number, self.network.clone(), machine.disk.clone());
-        let source = Upstream::new(self.files.0.clone());
-        source.delay_us.store(SOURCE_LATENCY_US, Ordering::Relaxed);
-        machine.process = Some((wire.clone(), source.clone()));
-        let starting = Node::start(wire, source, machine.data_dir.clone(), machine.may_vote);
-        let (serving, trace) = (self.serving.clone(), self.trace.clone());
-        tokio::spawn(async move {
-            let node = starting.await;
-            trace.log(format!("machine {number} serves as node {}", node.cluster.me.0));
-            serving.send_modify(|serving| serving[number] = Some(Arc::new(node)));
-        });
+    pub(crate) fn start(&self, machine: usize) {
+        let seeds = self.group.as_ref().map_or_else(|| group::only(&(0..MACHINES).collect()), |it| it.launch(machine));
+        let key = RecoveryKey::new("a recovery key for the simulation").expect("it is long enough");
+        tokio::spawn(self.machines[machine].clone().supervise(seeds, Some(key)));
     }
 
-    /// Sends the clients of a node elsewhere.
-    pub(crate) fn withdraw(&self, machine: usize) -> Arc<Node> {
-        let mut node = None;
-        self.serving.send_modify(|serving| node = serving[machine].take());
-        node.expect("faults begin when all nodes serve")
+    /// Starts nodes that have no evidence of the cluster: no recovery key, and only each other as seeds.
+    pub(crate) fn start_unguarded(&self, machines: &BTreeSet<usize>) {
+        for machine in machines {
+            tokio::spawn(self.machines[*machine].clone().supervise(group::only(machines), None));
+        }
     }
 
-    /// Ends a process at once. It loses what is not durable.
-    pub(crate) fn end(&self, node: Arc<Node>) {
-        let machine = node.wire.port.machine;
-        self.trace.log(format!("machine {machine} stops"));
-        node.wire.port.closed.cancel();
-        self.cut_source(machine, true);
-        self.machines[machine].disk.cut_power();
-        tokio::spawn(node.close());
+    /// Runs `forebay recover --confirm-stopped` on one running node after the other, until one accepts.
+    pub(crate) async fn recover(&self) {
+        loop {
+            for machine in &self.machines {
+                let Some(process) = machine.process.lock().clone() else { continue };
+                let (request, reply) = Request::new(true);
+                drop(process.requests.try_send(request));
+                let reply = process.wire.port.closed.run_until_cancelled(reply).await;
+                self.trace.log(format!("recover on machine {}: {reply:?}", machine.number));
+                if matches!(reply, Some(Ok(Ok(_)))) {
+                    return;
+                }
+            }
+            tokio::time::sleep(OPERATOR_DELAY).await;
+        }
     }
 
     pub(crate) fn cut_source(&self, machine: usize, is_cut: bool) {
-        self.machines[machine].process.iter().for_each(|(_, source)| source.down.store(is_cut, Ordering::Relaxed));
+        self.machines[machine].process.lock().iter().for_each(|process| process.paths.cut(is_cut));
     }
 
     pub(crate) fn stall_disk(&self, machine: usize, is_stalled: bool) {
-        self.machines[machine].disk.set_stalled(is_stalled);
+        self.machines[machine].drive.replica.lock().set_stalled(is_stalled);
     }
 
     /// Describes a machine by its role in Raft.

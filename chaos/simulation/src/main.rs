@@ -3,13 +3,18 @@
 //! `docs/internals/simulation.md` describes what is real, what is simulated and what is checked.
 
 mod client;
+mod drive;
 mod faults;
 mod fleet;
+mod group;
 mod history;
 mod liveness;
 mod network;
 mod node;
+mod outages;
+mod process;
 mod source;
+mod succession;
 mod trace;
 mod wire;
 
@@ -48,7 +53,7 @@ struct Options {
     /// Determines the whole run.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// The kinds of fault to choose from [default: all]
+    /// The kinds of fault to choose from [default: all but second-bootstrap]
     #[arg(long, value_delimiter = ',')]
     faults: Vec<Fault>,
     /// How many faults to inject, one after the other.
@@ -91,25 +96,28 @@ async fn run(options: &Options, home: &Path) -> (Result<(), Violation>, String, 
     let (mut random, trace) = (Rng::with_seed(options.seed), Trace::start(options.trace));
     let (history, liveness) = (Arc::new(History::new(trace.clone())), Arc::new(Liveness::new(CLIENTS)));
     let files = source::create(&history);
-    let mut fleet = Fleet::new(home, files.clone(), trace.clone(), random.fork());
+    let fleet = Fleet::new(home, files.clone(), trace.clone(), random.fork());
     let mut tasks = JoinSet::new();
     tasks.spawn(source::publish(files.clone(), history.clone(), random.fork()));
     for number in 0..CLIENTS {
         tasks.spawn(Client::new(number, fleet.serving(), history.clone(), liveness.clone(), random.fork()).run());
     }
-    let kinds = if options.faults.is_empty() { Fault::value_variants() } else { &options.faults };
+    let tolerated: Vec<_> =
+        Fault::value_variants().iter().copied().filter(|it| *it != Fault::SecondBootstrap).collect();
+    let kinds = if options.faults.is_empty() { &tolerated } else { &options.faults };
     let schedule = async {
         (0..MACHINES).for_each(|machine| fleet.start(machine));
         liveness.recover(&fleet).await?;
         for _ in 0..options.rounds {
             let fault = kinds[random.usize(..kinds.len())];
-            fault.inject(&mut fleet, &liveness, &mut random).await;
+            fault.inject(&fleet, &liveness, &mut random).await;
             liveness.recover(&fleet).await?;
         }
         Ok(())
     };
     let progress = tokio::select! {
         biased;
+        split = succession::until_broken(fleet.serving()) => Err(split),
         stall = liveness.until_broken() => Err(stall),
         result = schedule => result,
     };
@@ -117,6 +125,6 @@ async fn run(options: &Options, home: &Path) -> (Result<(), Violation>, String, 
     let coverage = history.coverage();
     source::read_back(&files, &history);
     let panic = HAS_PANICKED.load(Ordering::Relaxed).then(|| Violation::new("no panic", "see standard error"));
-    let result = panic.map_or(Ok(()), Err).and(history.check()).and(progress);
+    let result = panic.map_or(Ok(()), Err).and(progress).and(history.check());
     (result, format!("trace {:016x}, {coverage}", trace.digest()), trace.now())
 }

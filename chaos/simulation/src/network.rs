@@ -38,6 +38,10 @@ pub(crate) struct Port {
     pub(crate) raft: OnceLock<(NodeId, Arc<dyn Endpoint>)>,
     pub(crate) handlers: Arc<Handlers>,
     pub(crate) chunks: OnceLock<Arc<ChunkService>>,
+    /// As with TLS, only nodes with the same CA exchange messages as members.
+    pub(crate) authority: OnceLock<Vec<u8>>,
+    /// The process has closed its control port.
+    pub(crate) unbound: CancellationToken,
     /// The process sends and receives nothing more.
     pub(crate) closed: CancellationToken,
 }
@@ -65,10 +69,13 @@ impl Network {
         self.blocked.send_modify(|blocked| blocked.extend([(from, to)]));
     }
 
-    pub(crate) fn isolate(&self, machine: usize) {
-        for other in (0..MACHINES).filter(|other| *other != machine) {
-            self.block(machine, other);
-            self.block(other, machine);
+    /// Separates these machines from the others.
+    pub(crate) fn split(&self, side: &[usize]) {
+        for (one, other) in side.iter().flat_map(|one| (0..MACHINES).map(|other| (*one, other))) {
+            if !side.contains(&other) {
+                self.block(one, other);
+                self.block(other, one);
+            }
         }
     }
 
@@ -100,11 +107,13 @@ impl Network {
         accept: impl FnOnce(&Port) -> Result<F, &'static str>,
     ) -> Result<T, CallError> {
         let not_sent = |reason: &str| CallError::NotSent(reason.into());
-        let to = (0..MACHINES).find(|machine| Some(address(*machine)) == to).ok_or_else(|| not_sent("no address"))?;
+        let to = (0..MACHINES)
+            .find(|machine| Some(address(*machine).ip()) == to.map(|to| to.ip()))
+            .ok_or_else(|| not_sent("no address"))?;
         let exchange = async {
             self.transmit(from, to).await;
             let port = self.ports.lock()[to].clone();
-            if from.closed.is_cancelled() || port.closed.is_cancelled() {
+            if from.closed.is_cancelled() || port.closed.is_cancelled() || port.unbound.is_cancelled() {
                 return Err(not_sent("connection refused"));
             }
             // A request that has arrived is processed even if its sender stops waiting.

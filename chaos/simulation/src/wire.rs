@@ -19,7 +19,7 @@ use forebay_cluster::{
 };
 use forebay_meta::{
     MetadataStore,
-    raft::{Peer, Rpc, RpcReply, Transport, TransportError, Vote, simulated::Disk},
+    raft::{Endpoint, Peer, Rpc, RpcReply, Transport, TransportError, Vote},
     state::NodeId,
 };
 use forebay_proto::cluster::{
@@ -29,9 +29,13 @@ use forebay_proto::cluster::{
 use forebay_store::ChunkKey;
 use tokio::sync::mpsc;
 
-use crate::network::{Network, Port, address};
+use crate::{
+    drive::Drive,
+    network::{Network, Port, address},
+};
 
 const OTHER_NODE: &str = "another node has this address";
+const SNAPSHOT_CHUNKS: usize = 8;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One process's end of the network, and its disk.
@@ -39,13 +43,13 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Wire {
     pub(crate) port: Arc<Port>,
     network: Arc<Network>,
-    disk: Arc<Disk>,
+    drive: Arc<Drive>,
     member: Arc<OnceLock<(NodeId, Locate)>>,
 }
 
 impl Wire {
-    pub(crate) fn new(machine: usize, network: Arc<Network>, disk: Arc<Disk>) -> Self {
-        Self { port: network.open_port(machine), network, disk, member: Arc::default() }
+    pub(crate) fn new(machine: usize, network: Arc<Network>, drive: Arc<Drive>) -> Self {
+        Self { port: network.open_port(machine), network, drive, member: Arc::default() }
     }
 
     /// Sends a request to a member. `accept` also gets the sender.
@@ -56,11 +60,21 @@ impl Wire {
         accept: impl FnOnce(&Port, NodeId) -> Result<F, &'static str>,
     ) -> Result<T, CallError> {
         let (me, locate) = self.member.get().expect("only a member knows other members");
-        let accept = |port: &Port| match port.raft.get() {
+        let accept = |port: &Port| match port.raft.get().filter(|_| port.authority == self.port.authority) {
             Some((id, _)) if *id == to => accept(port, *me),
             _ => Err(OTHER_NODE),
         };
         self.network.exchange(&self.port, locate(to), timeout, accept).await
+    }
+
+    fn raft_at(&self, port: &Port, to: &Peer) -> Result<Arc<dyn Endpoint>, &'static str> {
+        let raft = port.raft.get().filter(|(id, _)| id.0 == to.id && port.authority == self.port.authority);
+        Ok(raft.ok_or(OTHER_NODE)?.1.clone())
+    }
+
+    /// Prefers the address in the replica, as the product does.
+    fn locate(&self, to: &Peer) -> Option<SocketAddr> {
+        self.member.get().and_then(|(_, locate)| locate(NodeId(to.id))).or(to.address.parse().ok())
     }
 
     /// With `fill`, the peer reads the chunk from the source on a miss.
@@ -117,13 +131,14 @@ impl Host for Wire {
         locate: Locate,
     ) -> anyhow::Result<(MetadataStore, Arc<dyn Control>, Arc<Handlers>)> {
         let _ = self.member.set((identity.node, locate));
-        let metadata = MetadataStore::simulated(self.disk.clone(), identity.node, Arc::new(self.clone())).await?;
+        let _ = self.port.authority.set(self.drive.authority()?);
+        let metadata = MetadataStore::simulated(self.drive.open()?, identity.node, Arc::new(self.clone())).await?;
         let _ = self.port.raft.set((identity.node, Arc::new(metadata.group().clone())));
         Ok((metadata, Arc::new(self.clone()), self.port.handlers.clone()))
     }
 
     async fn close(&self) {
-        self.port.closed.cancel();
+        self.port.unbound.cancel();
     }
 }
 
@@ -156,28 +171,41 @@ impl Control for Wire {
     }
 }
 
+fn raft_result<T>(reply: Result<Result<T, String>, CallError>) -> Result<T, TransportError> {
+    match reply {
+        Ok(reply) => reply.map_err(TransportError::Lost),
+        Err(CallError::NotSent(reason)) => Err(TransportError::NotSent(reason)),
+        Err(CallError::Unknown(reason)) => Err(TransportError::Lost(reason)),
+    }
+}
+
 #[async_trait]
 impl Transport for Wire {
     async fn call(&self, to: &Peer, message: Rpc, timeout: Duration) -> Result<RpcReply, TransportError> {
-        let reply = self.network.exchange(&self.port, to.address.parse().ok(), timeout, |port| {
-            let raft = port.raft.get().filter(|(id, _)| id.0 == to.id).ok_or(OTHER_NODE)?.1.clone();
+        let reply = self.network.exchange(&self.port, self.locate(to), timeout, |port| {
+            let raft = self.raft_at(port, to)?;
             Ok(async move { raft.answer(message).await })
         });
-        match reply.await {
-            Ok(reply) => reply.map_err(TransportError::Lost),
-            Err(CallError::NotSent(reason)) => Err(TransportError::NotSent(reason)),
-            Err(CallError::Unknown(reason)) => Err(TransportError::Lost(reason)),
-        }
+        raft_result(reply.await)
     }
 
     async fn snapshot(
         &self,
-        _: &Peer,
-        _: Vote,
-        _: mpsc::Receiver<io::Result<Bytes>>,
-        _: Duration,
+        to: &Peer,
+        vote: Vote,
+        mut chunks: mpsc::Receiver<io::Result<Bytes>>,
+        timeout: Duration,
     ) -> Result<Vote, TransportError> {
-        unreachable!("a simulated disk keeps its whole log")
+        let (sender, received) = mpsc::channel(SNAPSHOT_CHUNKS);
+        while let Some(chunk) = chunks.recv().await {
+            sender.try_send(chunk.expect("the rows are in memory")).expect("the state is small");
+        }
+        drop(sender);
+        let reply = self.network.exchange(&self.port, self.locate(to), timeout, |port| {
+            let raft = self.raft_at(port, to)?;
+            Ok(async move { raft.take_snapshot(vote, received).await })
+        });
+        raft_result(reply.await)
     }
 }
 

@@ -2,7 +2,8 @@
 
 use std::{ops::Range, process::Command};
 
-const ALL: &str = "kill,replace,drain,drain-several,isolate,one-way,partial,stall-disk,cut-source";
+const ALL: &str = "kill,replace,drain,drain-several,isolate,one-way,partial,stall-disk,cut-source,\
+    power-cut,lose-quorum,old-nodes-return,scale-to-zero";
 
 /// Returns the summary, and the violation if there is one.
 fn simulate(seed: u64, faults: &str, rounds: u32) -> (String, Option<String>) {
@@ -59,4 +60,15 @@ fn partition_between_two_nodes_stalls_no_client_that_can_move() {
 #[test]
 fn hung_data_directory_stalls_no_client_that_can_move() {
     survive(0..1, "stall-disk", 5);
+}
+
+#[test]
+fn cluster_continues_as_one_after_it_has_lost_its_quorum() {
+    survive(0..2, "lose-quorum,old-nodes-return,scale-to-zero", 3);
+}
+
+#[test]
+fn planted_second_bootstrap_is_caught() {
+    let violation = simulate(1, "second-bootstrap", 1).1.unwrap();
+    assert!(violation.starts_with("one cluster: "), "{violation}");
 }

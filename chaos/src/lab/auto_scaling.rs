@@ -21,7 +21,7 @@ const PORT: u16 = 5000;
 
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// `on-demand` or `spot`, one for each instance.
+    /// `on-demand` or `spot`, one for each instance. Those beyond the cluster's first nodes are launched as nodes are added.
     pub life_cycles: Vec<&'static str>,
     /// Lifecycle hook timeout.
     pub hook_seconds: u32,
@@ -169,6 +169,21 @@ impl Group {
     /// Fails if the emulator does not respond, as do the methods below.
     pub fn terminate(&self, net: &Net, instance: &str) -> Result<()> {
         net.get(self.address, &format!("/lab/terminate?instance={instance}")).map(drop)
+    }
+
+    /// Terminates an instance in EC2, without a notice or a hook.
+    pub fn reclaim(&self, net: &Net, instance: &str) -> Result<()> {
+        net.get(self.address, &format!("/lab/reclaim?instance={instance}")).map(drop)
+    }
+
+    /// Takes an instance out of the group. EC2 still reports it as running.
+    pub fn detach(&self, net: &Net, instance: &str) -> Result<()> {
+        net.get(self.address, &format!("/lab/detach?instance={instance}")).map(drop)
+    }
+
+    /// Puts a detached instance into the launch hook.
+    pub(super) fn attach(&self, net: &Net, instance: &str) -> Result<()> {
+        net.get(self.address, &format!("/lab/attach?instance={instance}")).map(drop)
     }
 
     /// Sets how the emulator fails an instance's requests: `throttled`, `failing`, `expired`, `denied` or `none`.

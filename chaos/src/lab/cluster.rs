@@ -176,11 +176,15 @@ impl<'net> Cluster<'net> {
         fs::create_dir(dir.path().join("tree"))?;
         fs::write(dir.path().join("token"), "a token for the laboratory\n")?;
         let binary = options.binary.clone().map_or_else(forebay_binary, Ok)?;
-        let addresses: Vec<Ipv4Addr> = (0..options.nodes + options.other_instances).map(node_address).collect();
-        let group = options.group.clone();
+        let (group, launched) = (options.group.clone(), options.nodes + options.other_instances);
+        let instances = group.as_ref().map_or(0, |group| group.life_cycles.len()).max(launched);
+        let addresses: Vec<Ipv4Addr> = (0..instances).map(node_address).collect();
         let group = group
             .map(|group| Group::start(net, NODES_GATEWAY, &addresses, dir.path(), group, monitor.is_some()))
             .transpose()?;
+        if let Some(group) = &group {
+            group.instances()[launched..].iter().try_for_each(|instance| group.detach(net, &instance.id))?;
+        }
         let mut cluster =
             Self { balancer, monitor, nodes: Vec::new(), source, group, clients, dir, options, binary, net };
         cluster.start_source()?;
@@ -271,6 +275,7 @@ impl<'net> Cluster<'net> {
         let imds = Imds::start(&namespace)?;
         if let Some(group) = &mut self.group {
             group.configure_instance(&namespace, &imds)?;
+            group.attach(self.net, &group.instances()[node].id)?;
         }
         if self.options.frontend.pool().iter().any(IpAddr::is_ipv6) {
             namespace.ip(&["addr", "add", &format!("fd72::{}/64", 11 + node), "dev", "eth0", "nodad"])?;
@@ -288,7 +293,6 @@ impl<'net> Cluster<'net> {
     /// Fails if the node cannot be started or is already running.
     pub fn start_node(&mut self, node: usize) -> Result<()> {
         ensure!(self.nodes[node].child.is_none(), "node {node} is already running");
-        let node_dir = self.dir.path().join(format!("node-{node}"));
         let mut command = in_namespace(self.nodes[node].namespace.name(), &self.binary);
         command.arg("serve").envs(self.options.environment.iter().cloned());
         match &self.group {
@@ -299,8 +303,10 @@ impl<'net> Cluster<'net> {
             }
             None => self.add_cluster_arguments(node, &mut command),
         }
-        command.arg("--data-dir").arg(node_dir.join("data")).arg("--cache").arg(self.cache_dir(node));
-        command.args(["--cache-size=256MiB", "--ram-cache=64MiB", "--cluster=chaos", "--backup=off"]);
+        command.arg("--data-dir").arg(self.data_dir(node)).arg("--cache").arg(self.cache_dir(node));
+        command
+            .args(["--cache-size=256MiB", "--ram-cache=64MiB", "--cluster=chaos"])
+            .env("DISK_FAULT", self.disk_fault());
         command.arg("--token-file").arg(self.dir.path().join("token"));
         command.arg(format!("--lease-seconds={}", self.options.lease_seconds));
         command.arg(format!("--export=/data=nfs://{SOURCE}:{NFS_PORT}/data,no_root_squash,delegations=on"));
@@ -378,6 +384,15 @@ impl<'net> Cluster<'net> {
         fs::remove_dir_all(self.dir.path().join(format!("node-{node}"))).context("removing the node's data")?;
         self.nodes[node].disk = Some(Disk::mount(self.cache_dir(node), DISK_BYTES)?);
         Ok(())
+    }
+
+    pub(crate) fn data_dir(&self, node: usize) -> PathBuf {
+        self.dir.path().join(format!("node-{node}/data"))
+    }
+
+    /// The symbolic link that controls the library of [`super::disk::build_fault_library`].
+    pub(crate) fn disk_fault(&self) -> PathBuf {
+        self.dir.path().join("disk-fault")
     }
 
     /// Where a node's cache is, on a small disk of its own.

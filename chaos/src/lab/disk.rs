@@ -32,6 +32,14 @@ impl Drop for Disk {
     }
 }
 
+/// Compiles the library that makes a node's disks hang or fill up, and returns its path.
+pub(crate) fn build_fault_library(directory: &Path) -> Result<PathBuf> {
+    let (source, library) = (directory.join("disk_faults.c"), directory.join("disk_faults.so"));
+    std::fs::write(&source, include_str!("disk_faults.c"))?;
+    super::run(std::process::Command::new("gcc").args(["-shared", "-fPIC", "-O", "-o"]).arg(&library).arg(source))?;
+    Ok(library)
+}
+
 fn c_path(path: &Path) -> Result<CString> {
     CString::new(path.as_os_str().as_bytes()).context("a path with a NUL")
 }

@@ -9,7 +9,7 @@ pub mod address_monitor;
 pub mod auto_scaling;
 pub mod balancer;
 pub mod cluster;
-mod disk;
+pub(crate) mod disk;
 pub mod filer_model;
 pub mod imds;
 pub mod kdc;

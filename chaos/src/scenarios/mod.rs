@@ -8,7 +8,7 @@ use anyhow::{Result, anyhow};
 
 pub use crate::harness;
 use crate::{
-    faults::{Fault, disks, machines, network, source},
+    faults::{Fault, disks, grey, machines, network, source},
     invariants::{Limits, Verdict},
     lab::cluster,
 };
@@ -39,6 +39,8 @@ const CRASH: Limits =
 /// Limits for a graceful shutdown.
 const DRAIN: Limits =
     Limits { stall_seconds: 1.0, max_slowdown: Some(2.0), may_reclaim: false, source_factor: 2.0, time_scale: 1.0 };
+/// Limits for a half-failed node: 15 s, and the time that the balancer needs to detect it.
+const GREY: Limits = stall_up_to(17.0);
 /// Limits for a fault that may stall any client for up to `seconds`.
 const fn stall_up_to(seconds: f64) -> Limits {
     Limits { stall_seconds: seconds, max_slowdown: None, may_reclaim: false, source_factor: 3.0, time_scale: 1.0 }
@@ -71,6 +73,8 @@ pub const ALL: &[Scenario] = &[
         stall_up_to(25.0),
     ),
     row("slow-peer", "20 % packet loss between nodes", &[network::slow_peer], stall_up_to(25.0)),
+    row("grey-network", "a follower and the leader lose the source, a peer or packets", &[grey::of_network], GREY),
+    row("grey-disks", "a follower's and the leader's disks hang or are full", &[grey::of_disks], GREY),
     row(
         "spot-drain",
         "a Spot interruption with two minutes' notice, and a replacement node",
@@ -145,6 +149,7 @@ impl Scenario {
     pub fn floating_limits(&self) -> Limits {
         match self.name {
             "kill-follower" => Limits { stall_seconds: 5.0, ..self.limits },
+            "grey-network" | "grey-disks" => Limits { stall_seconds: 15.0, ..self.limits },
             "kill-leader" | "kill-home" | "bit-rot" => Limits { stall_seconds: 7.0, ..self.limits },
             _ => self.limits,
         }

@@ -15,6 +15,7 @@ use crate::{
     invariants::{Limits, check},
     lab::{
         cluster::{Cluster, Frontend},
+        disk,
         net::Net,
     },
     random::Random,
@@ -49,6 +50,9 @@ pub fn run(plan: &Plan, logs: Option<&Path>) -> Result<Report> {
         options.node_options.insert(0, "--client-address=advertised".into());
     }
     let files = tempfile::tempdir()?;
+    if scenario.name == "grey-disks" {
+        options.environment.push(("LD_PRELOAD", disk::build_fault_library(files.path())?));
+    }
     let mut tls = None;
     if plan.encrypted || plan.kernel_tls {
         let (flags, config) = encryption::prepare(files.path())?;

@@ -297,6 +297,14 @@ impl<C: Core> Group<C> {
         }
     }
 
+    /// The voters of this node's latest configuration; during joint consensus, the new ones. Without a majority of them,
+    /// this node can neither win an election nor commit an entry.
+    pub fn newest_voters(&self) -> BTreeSet<NodeId> {
+        let metrics = self.inner.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        metrics.membership_config.membership().get_joint_config().last().cloned().unwrap_or_default()
+    }
+
     /// Waits until this member stops and returns the reason: a corrupt or full disk, an unknown command, or
     /// [`Self::shutdown`].
     pub async fn stopped(&self) -> String {

@@ -1,10 +1,11 @@
 //! A Raft member on a disk in memory, for the cluster simulation. This module is not part of the stable interface.
 //!
 //! The log and the state machine are the product's. Only RocksDB and the log's writer thread are replaced. The applied
-//! state is not stored, so a restarted member replays its log, and there are no snapshots.
+//! state is stored only in snapshots, so a restarted member replays its log from the last one.
 
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
@@ -13,6 +14,7 @@ use super::{
     log_disk::{Contents, StoredEntries},
     log_store::LogStore,
     log_writer::{Write, complete, mark_durable},
+    snapshot_files::SnapshotFiles,
     state_machine::StateMachine,
     types::{Entry, LogIdOf, Vote},
 };
@@ -33,11 +35,22 @@ struct Stored {
     entries: BTreeMap<u64, Entry>,
     vote: Option<Vote>,
     committed: Option<LogIdOf>,
+    purged: Option<LogIdOf>,
+    snapshot: Option<SnapshotFiles>,
     /// Identifies the process that may write.
     process: u64,
 }
 
 impl Disk {
+    /// A disk with the state that a restore has built.
+    ///
+    /// # Errors
+    /// The chunks are not a snapshot.
+    pub fn seeded(chunks: &[Bytes]) -> io::Result<Self> {
+        let stored = Stored { snapshot: Some(SnapshotFiles::decode_in_memory(chunks)?), ..Stored::default() };
+        Ok(Self { stored: Mutex::new(stored), ..Self::default() })
+    }
+
     /// Starts a member on this disk.
     pub(crate) async fn start<C: Core>(
         self: &Arc<Self>,
@@ -45,15 +58,28 @@ impl Disk {
         transport: Arc<dyn Transport>,
     ) -> Result<Group<C>, StartError> {
         self.cut_power();
-        let (contents, process) = {
+        let (contents, snapshot, process) = {
             let stored = self.stored.lock();
             let entries = stored.entries.values().cloned().map(Ok);
-            (Contents::load(stored.vote, stored.committed, None, entries), stored.process)
+            (
+                Contents::load(stored.vote, stored.committed, stored.purged, entries),
+                stored.snapshot.clone(),
+                stored.process,
+            )
         };
         let contents = contents.map_err(|error| StartError::Raft(error.to_string()))?;
+        let disk = self.clone();
+        let persist = move |snapshot: &SnapshotFiles| {
+            let mut stored = disk.stored.lock();
+            if stored.process == process {
+                stored.snapshot = Some(snapshot.clone());
+            }
+        };
+        let state = StateMachine::in_memory(snapshot.as_ref(), Box::new(persist));
+        let state = state.map_err(|error| StartError::Raft(error.to_string()))?;
         let (log, contents, queue) = LogStore::without_writer(self.clone(), contents);
         tokio::spawn(self.clone().write_all(process, contents, queue));
-        Group::start_on(options, transport, StateMachine::volatile(), log).await
+        Group::start_on(options, transport, state, log).await
     }
 
     /// Makes writes wait, or lets them continue.
@@ -96,7 +122,9 @@ impl Stored {
             }
             Write::Vote { vote, .. } => self.vote = Some(*vote),
             Write::Truncate { first, .. } => drop(self.entries.split_off(first)),
-            Write::Purge { .. } => unreachable!("only a snapshot allows a purge"),
+            Write::Purge { upto, .. } => {
+                (self.entries, self.purged) = (self.entries.split_off(&(upto.index + 1)), Some(*upto));
+            }
         }
     }
 }

@@ -4,6 +4,7 @@
 //! receiving need memory for a few chunks and a memtable, regardless of the number of rows.
 
 use std::{
+    collections::BTreeMap,
     fs, io,
     path::{Path, PathBuf},
     sync::Arc,
@@ -33,6 +34,8 @@ pub struct SnapshotFiles(Arc<Files>);
 #[derive(Debug)]
 struct Files {
     path: PathBuf,
+    /// The rows of a simulated replica, which has no files.
+    memory: Option<MemoryRows>,
     applied: Applied,
     /// Whether the snapshot was built here from chunks, so that installing may move the directory instead of copying
     /// it.
@@ -41,11 +44,38 @@ struct Files {
 
 impl Drop for Files {
     fn drop(&mut self) {
-        remove(&self.path);
+        if self.memory.is_none() {
+            remove(&self.path);
+        }
     }
 }
 
+/// Values by table and key.
+pub(super) type MemoryRows = BTreeMap<(u8, Vec<u8>), Vec<u8>>;
+
 impl SnapshotFiles {
+    pub(super) fn in_memory(applied: Applied, rows: MemoryRows) -> Self {
+        Self(Arc::new(Files { path: PathBuf::new(), memory: Some(rows), applied, received: false }))
+    }
+
+    pub(super) fn decode_in_memory(chunks: &[Bytes]) -> io::Result<Self> {
+        let (mut decoder, mut applied, mut memory) = (ChunkDecoder::default(), Applied::default(), MemoryRows::new());
+        for chunk in chunks {
+            match decoder.chunk(chunk).map_err(corrupt)? {
+                Decoded::Start(position) => applied = *position,
+                Decoded::Rows(rows) => {
+                    memory.extend(rows.iter().map(|it| ((it.table, it.key.into()), it.value.into())))
+                }
+                Decoded::End => return Ok(Self::in_memory(applied, memory)),
+            }
+        }
+        Err(corrupt("the snapshot is truncated"))
+    }
+
+    pub(super) fn memory(&self) -> Option<&MemoryRows> {
+        self.0.memory.as_ref()
+    }
+
     /// Creates a checkpoint of `state`. Blocks while the memtables are flushed.
     pub(super) fn checkpoint(directories: &Directories, state: &StateDatabase) -> io::Result<Self> {
         let path = directories.new_path("snapshots");
@@ -53,7 +83,7 @@ impl SnapshotFiles {
         // More entries may have been applied since the call began, so read the position from the checkpoint itself.
         let applied = StateDatabase::open_read_only(path.clone()).and_then(|copy| copy.applied());
         match applied {
-            Ok(applied) => Ok(Self(Arc::new(Files { path, applied, received: false }))),
+            Ok(applied) => Ok(Self(Arc::new(Files { path, memory: None, applied, received: false }))),
             Err(error) => {
                 remove(&path);
                 Err(error)
@@ -76,6 +106,12 @@ impl SnapshotFiles {
 
     /// Like [`Self::chunks`], but includes only the rows for which `filter` returns `true`.
     pub fn chunks_of(&self, filter: impl Fn(&Row<'_>) -> bool + Send + 'static) -> mpsc::Receiver<io::Result<Bytes>> {
+        if self.memory().is_some() {
+            let (sender, receiver) = mpsc::channel(tokio::sync::Semaphore::MAX_PERMITS);
+            let sent = self.each_chunk(filter, |chunk| sender.try_send(Ok(chunk)).map_err(io::Error::other));
+            drop(sent.map_err(|error| sender.try_send(Err(error))));
+            return receiver;
+        }
         let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
         let files = self.clone();
         tokio::task::spawn_blocking(move || {
@@ -95,10 +131,9 @@ impl SnapshotFiles {
         filter: impl Fn(&Row<'_>) -> bool,
         mut send: impl FnMut(Bytes) -> io::Result<()>,
     ) -> io::Result<()> {
-        let state = StateDatabase::open_read_only(self.0.path.clone())?;
         let (mut encoder, first) = ChunkEncoder::new(&self.0.applied);
         send(first)?;
-        state.rows(0, u8::MAX, |row| {
+        let mut encode = |row: Row<'_>| {
             if !filter(&row) {
                 return Ok(());
             }
@@ -106,7 +141,13 @@ impl SnapshotFiles {
                 Some(chunk) => send(chunk),
                 None => Ok(()),
             }
-        })?;
+        };
+        match self.memory() {
+            Some(rows) => {
+                rows.iter().try_for_each(|((table, key), value)| encode(Row { table: *table, key, value }))?
+            }
+            None => StateDatabase::open_read_only(self.0.path.clone())?.rows(0, u8::MAX, encode)?,
+        }
         encoder.finish().into_iter().try_for_each(send)
     }
 
@@ -119,7 +160,7 @@ impl SnapshotFiles {
     fn build(directories: &Directories, next: impl FnMut() -> io::Result<Option<Bytes>>) -> io::Result<Self> {
         let path = directories.new_path("incoming");
         match build_database(&path, directories.lock(), next) {
-            Ok(applied) => Ok(Self(Arc::new(Files { path, applied, received: true }))),
+            Ok(applied) => Ok(Self(Arc::new(Files { path, memory: None, applied, received: true }))),
             Err(error) => {
                 remove(&path);
                 Err(error)

@@ -31,7 +31,7 @@ use super::{
     database::{OpenError, corrupt, io_error},
     log_tail::weight,
     records::{self, Applied},
-    snapshot_files::SnapshotFiles,
+    snapshot_files::{MemoryRows, SnapshotFiles},
     state_files::{APPLIED_KEY, Directories, Lock, StateDatabase, row_key},
     types::{LogIdOf, ReplyBytes, SnapshotMeta, StoredMembership, Types},
 };
@@ -74,6 +74,8 @@ struct Shared<C> {
     current: RwLock<Current<C>>,
     /// `None` in a simulation, as are the rows of `current`.
     directories: Option<Arc<Directories>>,
+    /// In a simulation, makes a snapshot durable.
+    persist: Option<Persist>,
     snapshot: Mutex<Option<SnapshotFiles>>,
     thresholds: SnapshotAfter,
     entries: AtomicU64,
@@ -87,7 +89,11 @@ struct Current<C> {
     core: C,
     applied: Applied,
     rows: Option<Arc<StateDatabase>>,
+    /// The rows in a simulation.
+    memory: Option<MemoryRows>,
 }
+
+type Persist = Box<dyn Fn(&SnapshotFiles) + Send + Sync>;
 
 impl<C> Shared<C> {
     fn rows(&self) -> io::Result<Arc<StateDatabase>> {
@@ -100,7 +106,7 @@ impl<C> Shared<C> {
 }
 
 fn not_stored() -> io::Error {
-    io::Error::new(io::ErrorKind::Unsupported, "a simulated replica stores no rows")
+    io::Error::new(io::ErrorKind::Unsupported, "a simulated replica has no database")
 }
 
 impl<C: Core> Current<C> {
@@ -115,7 +121,16 @@ impl<C: Core> Current<C> {
             })?;
         }
         let applied = rows.applied()?;
-        Ok(Self { core, applied, rows: Some(Arc::new(rows)) })
+        Ok(Self { core, applied, rows: Some(Arc::new(rows)), memory: None })
+    }
+
+    fn in_memory(snapshot: Option<&SnapshotFiles>) -> io::Result<Self> {
+        let (mut core, rows) = (C::default(), snapshot.and_then(SnapshotFiles::memory).cloned().unwrap_or_default());
+        for ((table, key), value) in rows.iter().filter(|((table, _), _)| C::is_resident(*table)) {
+            core.load(*table, key, value).map_err(corrupt)?;
+        }
+        let applied = snapshot.map(SnapshotFiles::applied).cloned().unwrap_or_default();
+        Ok(Self { core, applied, rows: None, memory: Some(rows) })
     }
 }
 
@@ -178,12 +193,20 @@ impl<C: Core> Replica<C> {
     }
 
     /// Builds a snapshot from received chunks, without installing it.
-    pub async fn receive(&self, chunks: mpsc::Receiver<Bytes>) -> io::Result<SnapshotFiles> {
-        SnapshotFiles::receive(self.shared.directories()?, chunks).await
+    pub async fn receive(&self, mut chunks: mpsc::Receiver<Bytes>) -> io::Result<SnapshotFiles> {
+        if let Some(directories) = &self.shared.directories {
+            return SnapshotFiles::receive(directories.clone(), chunks).await;
+        }
+        let mut all = Vec::new();
+        while chunks.recv_many(&mut all, usize::MAX).await > 0 {}
+        SnapshotFiles::decode_in_memory(&all)
     }
 
     /// Takes a snapshot of the current state without registering it with Raft, for example for a backup.
     pub async fn copy(&self) -> io::Result<SnapshotFiles> {
+        if let Current { applied, memory: Some(rows), .. } = &*self.shared.current.read() {
+            return Ok(SnapshotFiles::in_memory(applied.clone(), rows.clone()));
+        }
         let (directories, rows) = (self.shared.directories()?, self.shared.rows()?);
         tokio::task::spawn_blocking(move || SnapshotFiles::checkpoint(&directories, &rows))
             .await
@@ -204,19 +227,24 @@ impl<C: Core> StateMachine<C> {
         if !exists {
             directories.switch(&path).map_err(OpenError::at(&path))?;
         }
-        Ok(Self::new(current, Some(Arc::new(directories)), thresholds))
+        Ok(Self::new(current, Some(Arc::new(directories)), None, thresholds))
     }
 
-    /// Creates an empty state that is not stored, and of which no snapshot is ever due.
-    pub(super) fn volatile() -> Self {
-        let current = Current { core: C::default(), applied: Applied::default(), rows: None };
-        Self::new(current, None, SnapshotAfter { entries: u64::MAX, bytes: u64::MAX })
+    /// Creates a state of which only snapshots are stored.
+    pub(super) fn in_memory(snapshot: Option<&SnapshotFiles>, persist: Persist) -> io::Result<Self> {
+        Ok(Self::new(Current::in_memory(snapshot)?, None, Some(persist), SnapshotAfter::default()))
     }
 
-    fn new(current: Current<C>, directories: Option<Arc<Directories>>, thresholds: SnapshotAfter) -> Self {
+    fn new(
+        current: Current<C>,
+        directories: Option<Arc<Directories>>,
+        persist: Option<Persist>,
+        thresholds: SnapshotAfter,
+    ) -> Self {
         let shared = Shared {
             current: RwLock::new(current),
             directories,
+            persist,
             snapshot: Mutex::new(None),
             thresholds,
             entries: AtomicU64::new(0),
@@ -274,9 +302,11 @@ impl<C: Core> StateMachine<C> {
         }
         for change in changes.drain() {
             self.replica.shared.changed[usize::from(change.table)].fetch_add(1, Ordering::Release);
-            match change.value {
-                Some(value) => batch.put(row_key(change.table, &change.key), value),
-                None => batch.delete(row_key(change.table, &change.key)),
+            match (&mut current.memory, change.value) {
+                (None, Some(value)) => batch.put(row_key(change.table, &change.key), value),
+                (None, None) => batch.delete(row_key(change.table, &change.key)),
+                (Some(rows), Some(value)) => drop(rows.insert((change.table, change.key), value)),
+                (Some(rows), None) => drop(rows.remove(&(change.table, change.key))),
             }
         }
         batch.put(APPLIED_KEY, records::encode(APPLIED_KEY, &current.applied));
@@ -335,6 +365,11 @@ impl<C: Core> RaftStateMachine<Types> for StateMachine<C> {
             return Err(corrupt(format!("snapshot {} does not match its announced metadata {meta}", snapshot.meta())));
         }
         let shared = self.replica.shared.clone();
+        if let Some(persist) = &shared.persist {
+            persist(&snapshot);
+            replace(&shared, Current::in_memory(Some(&snapshot))?, snapshot);
+            return Ok(());
+        }
         tokio::task::spawn_blocking(move || install(&shared, &snapshot)).await.map_err(io::Error::other)?
     }
 
@@ -354,13 +389,17 @@ fn install<C: Core>(shared: &Shared<C>, snapshot: &SnapshotFiles) -> io::Result<
     }
     directories.switch(&path)?;
     let copy = SnapshotFiles::checkpoint(&directories, new.rows.as_ref().ok_or_else(not_stored)?)?;
+    replace(shared, new, copy);
+    Ok(())
+}
+
+fn replace<C>(shared: &Shared<C>, new: Current<C>, copy: SnapshotFiles) {
     let old = std::mem::replace(&mut *shared.current.write(), new);
     old.rows.iter().for_each(|rows| rows.retire());
     for count in &shared.changed {
         count.fetch_add(1, Ordering::Release);
     }
     *shared.snapshot.lock() = Some(copy);
-    Ok(())
 }
 
 /// Builds a snapshot while entries continue to be applied.
@@ -377,6 +416,7 @@ impl<C: Core> RaftSnapshotBuilder<Types> for SnapshotMaker<C> {
         let mut latest = self.replica.shared.snapshot.lock();
         // A snapshot received from the leader in the meantime may be newer.
         if latest.as_ref().is_none_or(|latest| latest.applied().last <= snapshot.applied().last) {
+            self.replica.shared.persist.iter().for_each(|persist| persist(&snapshot));
             *latest = Some(snapshot.clone());
         }
         Ok(Snapshot { meta, snapshot })

@@ -202,6 +202,11 @@ pub enum Command {
     },
     /// Gives identities to keys that were locked without one. Each pair is a key and its identity.
     IdentifyLocks(Vec<(FileKey, FileKey)>),
+    /// Records a member's instance in its Auto Scaling group, or that it is in none.
+    SetMachine {
+        node: NodeId,
+        name: Option<String>,
+    },
 }
 
 /// A lock or share reservation operation for [`Command::AtHome`]. The equivalent plain [`Command`]s are not fenced.
@@ -283,6 +288,7 @@ impl Command {
             Self::ChangeAddresses(_) => Some(Feature::FloatingAddresses),
             Self::ChangeJob { .. } => Some(Feature::CacheJobs),
             Self::LockFile { .. } | Self::IdentifyLocks(_) => Some(Feature::FileIdentities),
+            Self::SetMachine { .. } => Some(Feature::Generations),
             _ => None,
         }
     }

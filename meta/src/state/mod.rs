@@ -14,6 +14,7 @@ mod command;
 mod fsids;
 mod jobs;
 mod locks;
+mod machines;
 mod nodes;
 mod restore;
 mod tables;
@@ -144,6 +145,8 @@ impl State {
                 Reply::Absent
             }
             Command::ChangeAddresses(change) => found(self.nodes.floating.apply(change, changes)),
+            Command::SetMachine { node, .. } if self.nodes.node(*node).is_none() => Reply::Absent,
+            Command::SetMachine { node, name } => done(self.nodes.machines.set(*node, name.clone(), changes)),
             other => self.apply_for_clients(other, changes),
         }
     }
@@ -450,6 +453,7 @@ impl State {
             tables::HANDLE_REMOVALS => self.exports.handle_removals = decode_row(Table::Facts, value)?,
             budget if budget.starts_with(budgets::BUDGET) => self.exports.budgets.load(key, value)?,
             row if row.starts_with(addresses::FLOATING) => self.nodes.floating.load(value)?,
+            row if row.starts_with(machines::MACHINE) => self.nodes.machines.load(value)?,
             job if job.starts_with(jobs::JOB) => self.pins.jobs.load(key, value)?,
             other => {
                 let what = format!("unknown key {:?}", String::from_utf8_lossy(other));

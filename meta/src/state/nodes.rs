@@ -105,6 +105,7 @@ pub struct Nodes {
     /// The finalised cluster version.
     pub(super) version: Option<u32>,
     pub(super) floating: super::addresses::FloatingAddresses,
+    pub(super) machines: super::machines::Machines,
 }
 
 impl Nodes {
@@ -115,6 +116,11 @@ impl Nodes {
 
     pub fn node(&self, id: NodeId) -> Option<&NodeRecord> {
         self.nodes.get(&id)
+    }
+
+    /// The name of each member's instance in its Auto Scaling group, or `None` if it is in no group.
+    pub fn machines(&self) -> &BTreeMap<NodeId, Option<String>> {
+        &self.machines.0
     }
 
     /// Returns the current ring.
@@ -243,6 +249,7 @@ impl Nodes {
         if self.nodes.remove(&id).is_some() {
             changes.remove(Table::Nodes, number_key(id.0));
             self.floating.withdraw(id, changes);
+            self.machines.remove(id, changes);
             self.update_ring(now_ms, changes);
         }
     }
@@ -272,6 +279,7 @@ impl Nodes {
         self.nodes.keys().for_each(|&id| self.put(id, changes));
         self.keys.iter().for_each(|(key, node)| changes.put(Table::NodeKeys, key.clone(), node));
         self.floating.rows(changes);
+        self.machines.rows(changes);
         if let Some(version) = &self.version {
             changes.put(Table::Facts, super::version::VERSION, version);
         }

@@ -173,6 +173,7 @@ impl Restore {
             Table::Secrets => drop(self.secrets.insert(key.to_vec(), value.to_vec())),
             // A pending reclaim refers to locks, which a backup does not contain.
             Table::Inherited => {}
+            Table::Facts if key.starts_with(super::machines::MACHINE) => {}
             Table::NodeKeys => self.last_node = self.last_node.max(decode_row::<NodeId>(kind, value)?.0),
             _ => changes.put_bytes(kind, key, value.to_vec()),
         }
@@ -279,6 +280,10 @@ mod tests {
             apply(Command::AdmitNode { key: key.into() });
         }
         apply(Command::StartEpoch { node: NodeId(2) });
+        let (nfs, peer, control, zone) = Default::default();
+        let description = crate::state::NodeDescription { nfs, peer, control, zone, weight: 1, may_vote: true };
+        apply(Command::Join { node: NodeId(2), description });
+        assert_eq!(apply(Command::SetMachine { node: NodeId(2), name: None }), Reply::Done);
         apply(Command::AssignFsid(FsidKey::new("s", 7)));
         let record = ClientRecord {
             owner: b"owner".as_slice().into(),
@@ -330,7 +335,7 @@ mod tests {
         assert_eq!(state.secrets.secret("authority.key"), Some(b"new".as_slice()));
         assert_eq!(state.secrets.secret("other"), Some(b"kept".as_slice()));
         assert_eq!((summary.founder, summary.clients, summary.fsids), (NodeId(2 + NODES_SKIPPED), 1, 1));
-        assert_eq!(state.nodes.iter().count(), 0);
+        assert_eq!((state.nodes.iter().count(), state.nodes.machines().len()), (0, 0));
         let mut apply = |command| state.apply(&command, &mut Changes::default());
         assert_eq!(apply(Command::AdmitNode { key: b"new".as_slice().into() }), Reply::Node(summary.founder));
         assert_eq!(

@@ -435,6 +435,7 @@ fn every_command() -> Vec<Command> {
             waits: true,
         },
         Command::IdentifyLocks(vec![(file, FileKey { fsid: 8, fileid: 9 })]),
+        Command::SetMachine { node: NODE, name: Some("i-1:2051".into()) },
     ]
 }
 
@@ -532,6 +533,7 @@ fn any_command() -> impl Strategy<Value = Command> {
         "[a-c]".prop_map(|path| Command::Pin { export: "/e".into(), path: path.as_bytes().into() }),
         "[a-c]".prop_map(|path| Command::Unpin { export: "/e".into(), path: path.as_bytes().into() }),
         "[a-c]".prop_map(|name| Command::PutSecret { name, secret: Bytes(vec![1]) }),
+        (homes(), prop::option::of("[a-c]")).prop_map(|(home, name)| Command::SetMachine { node: home.node, name }),
         "[a-c]".prop_map(|name| Command::RemoveSecret { name }),
         ("/|/a|/a/b|/ab", "s|t", "ro|rw").prop_map(|(name, source, option)| put(&name, &source, &option)),
         "/|/a|/a/b|/ab".prop_map(|name| Command::RemoveExport { name }),

@@ -41,7 +41,8 @@ pub enum Feature {
     FileIdentities,
     /// Access options for each client network, and the option `follow_clients`.
     ClientRules,
-    /// The last node marks its backup as final, and members look for a Raft group that has replaced theirs.
+    /// The last node marks its backup as final. Members record their machines, and look for a Raft group that has
+    /// replaced theirs.
     Generations,
 }
 

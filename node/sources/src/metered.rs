@@ -71,7 +71,7 @@ impl Connection {
 type Redirect = Box<dyn Fn(&Referral) -> Option<Arc<dyn RemoteSource>> + Send + Sync>;
 
 /// Maximum number of referrals that are followed in a row, as in Linux.
-const REFERRALS_MAX: usize = 8;
+pub const REFERRALS_MAX: usize = 8;
 
 impl std::ops::Deref for Connection {
     type Target = dyn RemoteSource;

@@ -233,7 +233,7 @@ async fn health(State(state): State<AdminState>) -> (StatusCode, &'static str) {
     match (state.health.check(has_lease), has_lease) {
         (true, _) => (StatusCode::OK, "serving\n"),
         (false, true) => (StatusCode::SERVICE_UNAVAILABLE, "draining\n"),
-        _ if state.cluster.as_ref().is_some_and(|cluster| cluster.quarantined().contains_key(&cluster.me)) => {
+        _ if state.cluster.as_ref().is_some_and(|cluster| cluster.is_quarantined()) => {
             (StatusCode::SERVICE_UNAVAILABLE, "in quarantine; see `forebay status`\n")
         }
         (false, false) => (StatusCode::SERVICE_UNAVAILABLE, "cut off from the other nodes\n"),

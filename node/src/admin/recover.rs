@@ -8,11 +8,11 @@ use axum::{
     http::{HeaderMap, StatusCode},
     routing::post,
 };
+use forebay_recovery::Request;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 use super::{access::Access, cache::Refusal};
-use crate::recovery::Request;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -31,9 +31,9 @@ async fn handle(
     Json(request): Json<RecoverRequest>,
 ) -> Result<String, Refusal> {
     access.authorize_strictly(&headers, caller)?;
-    let (reply, result) = oneshot::channel();
+    let (request, result) = Request::new(request.confirm_stopped);
     // If this fails, the reply channel is dropped.
-    drop(requests.try_send(Request { is_confirmed: request.confirm_stopped, reply }));
+    drop(requests.try_send(request));
     let result = result.await.unwrap_or_else(|_| Err("this node is standalone, or is busy with a recovery".into()));
     result.map_err(|reason| Refusal(StatusCode::CONFLICT, reason))
 }

@@ -7,6 +7,7 @@ use std::{
 };
 
 use forebay_cluster::join::JoinError;
+use forebay_recovery::Restart;
 use forebay_telemetry::{panics, trace::log::LogFormat};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -18,7 +19,6 @@ use crate::{
         TlsFlags, TraceFlags, check,
     },
     fleet::Fleet,
-    recovery::Restart,
     run, source,
 };
 
@@ -369,7 +369,7 @@ async fn serve(
     let exports = node.exports.clone();
     let reloading = async {
         while hangup.recv().await.is_some() {
-            super::reload::reload(arguments.resolve(), (&running, interop), &exports);
+            *health.unapplied.lock() = super::reload::reload(arguments.resolve(), (&running, interop), &exports);
         }
         std::future::pending().await
     };

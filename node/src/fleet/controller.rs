@@ -1,12 +1,12 @@
 //! Connects the node to the fleet controller (`forebay-deploy`), which monitors the instance and its Auto Scaling
 //! group. Without `--imds` there is no controller, and AWS is never contacted.
 
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use forebay_cluster::{join::Seeds, options::ClusterConfig};
+use forebay_cluster::{join::Seeds, membership::Cluster, options::ClusterConfig};
 use forebay_deploy::{MetricSample, Node, Publisher};
-use forebay_meta::state::NodeState;
+use forebay_meta::state::{NodeState, Nodes};
 
 use super::{FailingCallStatus, FleetStatus, MonitoredNode};
 
@@ -131,6 +131,16 @@ impl Seeds for GroupSeeds {
         true
     }
 
+    fn own_name(&self) -> Option<String> {
+        let machine = self.controller.machine()?;
+        Some(format!("{}:{}", forebay_deploy::peers::name(&machine.instance, &machine.region), self.port))
+    }
+
+    async fn not_terminated(&self, former: &[String]) -> Result<Vec<String>, String> {
+        let running = self.controller.not_terminated(former, self.port).await;
+        running.map_err(|failure| format!("cannot ask AWS which instances are terminated: {failure}"))
+    }
+
     fn in_service(&self) -> Vec<String> {
         self.controller.in_service().into_iter().map(|host| format!("{host}:{}", self.port)).collect()
     }
@@ -143,9 +153,24 @@ fn sent_by_interface(table: &str) -> u64 {
     rows.filter_map(|(_, counters)| counters.split_whitespace().nth(8)?.parse().ok()).max().unwrap_or(0)
 }
 
+/// The machines on which no member serves or drains. One that has joined again with an empty disk has two members.
+fn broken_machines(nodes: &Nodes) -> Vec<String> {
+    let works = |id| nodes.node(id).is_some_and(|it| matches!(it.state, NodeState::Serving | NodeState::Draining));
+    let machines = |working: bool| -> BTreeSet<&String> {
+        nodes.machines().iter().filter(|(id, _)| works(**id) == working).filter_map(|(_, name)| name.as_ref()).collect()
+    };
+    (&machines(false) - &machines(true)).into_iter().cloned().collect()
+}
+
 impl Node for MonitoredNode {
     fn serves(&self) -> bool {
         self.health.is_serving() && self.server.may_mutate()
+    }
+
+    fn broken_peers(&self) -> Vec<String> {
+        let is_leader = |cluster: &&Arc<Cluster>| self.serves() && cluster.plane.group().status().leads;
+        let broken = |cluster: &Arc<Cluster>| cluster.plane.read(|state| broken_machines(&state.nodes));
+        self.cluster.as_ref().filter(is_leader).map(broken).unwrap_or_default()
     }
 
     fn figures(&self) -> MetricSample {
@@ -158,7 +183,7 @@ impl Node for MonitoredNode {
         let min = |values: &mut dyn Iterator<Item = f64>| values.reduce(f64::min);
         let nodes = self.cluster.as_ref().and_then(|cluster| cluster.view.borrow().clone());
         let nodes = nodes.map_or(1, |view| view.nodes.values().filter(|node| node.state != NodeState::Lost).count());
-        let is_quarantined = self.cluster.as_ref().is_some_and(|it| it.quarantined().contains_key(&it.me));
+        let is_quarantined = self.cluster.as_ref().is_some_and(|it| it.is_quarantined());
         let interfaces = std::fs::read_to_string("/proc/net/dev").unwrap_or_default();
         MetricSample {
             connections: metrics.connections.now() as f64,

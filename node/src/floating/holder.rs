@@ -8,7 +8,7 @@ use std::{
 };
 
 use forebay_cluster::peer_set::PeerSet;
-use forebay_meta::state::AddressChange;
+use forebay_meta::state::{AddressChange, NodeId};
 use forebay_server::endpoints::Endpoint;
 use futures_util::future::join_all;
 use nix::sys::socket::LinkAddr;
@@ -37,6 +37,7 @@ const TICKLE_INTERVAL: Duration = Duration::from_millis(550);
 const TICKLE_PERIOD: Duration = Duration::from_secs(30);
 /// After this, another node gets its turn.
 pub(super) const EC2_TIMEOUT: Duration = Duration::from_secs(8);
+const EC2_MOVE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a holder on EC2 checks that its interface still has the address.
 const EC2_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -75,8 +76,7 @@ impl Holder {
         metrics::counter!("forebay_floating_takeovers_total").increment(1);
         let outcome = tokio::select! {
             outcome = self.hold(tenure, &endpoint, &mut releases, &stop) => outcome,
-            never = self.track_peers(inherited, &endpoint) => match never {},
-            never = self.claim() => match never {},
+            never = self.settle(inherited, &endpoint) => match never {},
             never = self.verify_on_ec2() => match never {},
         };
         let endpoint = endpoint.into_inner();
@@ -112,7 +112,9 @@ impl Holder {
                 Err(Failure::Local(_)) if fleet.has_address(address).await == Some(true) => {}
                 result => result?,
             }
-        } else if assignment.holder.is_none() {
+            return Ok(cx.is_entitled(address).then(Peers::new));
+        }
+        if assignment.holder.is_none() {
             for _ in 0..3 {
                 cx.network.broadcast(Sighting::Probe, self.link, address);
                 sleep(PROBE_INTERVAL).await;
@@ -121,14 +123,38 @@ impl Holder {
                 return Err(Failure::InUse);
             }
         }
-        let active = cx.node.plane.read(|state| PeerSet::Active.ids(state, cx.node.me));
-        let peers = match assignment.holder.filter(|holder| active.contains(holder) && cx.is_entitled(address)) {
-            Some(holder) => cx.call(holder, &Request::Release(address)).await,
-            None => None,
-        };
+        let peers = self.release_former().await;
         self.take_sighting();
         // An address that has been released must be taken, even if the node lease has lapsed since.
         Ok(peers.or_else(|| cx.is_entitled(address).then(Peers::new)))
+    }
+
+    /// The former holder, if it runs and this node is entitled to the address.
+    fn former(&self) -> Option<NodeId> {
+        let cx = &self.context;
+        let active = cx.node.plane.read(|state| PeerSet::Active.ids(state, cx.node.me));
+        cx.assignment(self.address)?.holder.filter(|holder| active.contains(holder) && cx.is_entitled(self.address))
+    }
+
+    async fn release_former(&self) -> Option<Peers> {
+        self.context.call(self.former()?, &Request::Release(self.address)).await
+    }
+
+    /// Completes a takeover. EC2 moves an address some time after its reply, so both nodes have it until then.
+    async fn settle(&self, mut inherited: Peers, endpoint: &Mutex<Arc<Endpoint>>) -> Infallible {
+        if let Some(fleet) = self.context.ec2() {
+            let moved = async {
+                while self.former().is_some() && fleet.has_address(self.address).await == Some(false) {
+                    sleep(EC2_MOVE_POLL_INTERVAL).await;
+                }
+            };
+            let _ = timeout(EC2_TIMEOUT, moved).await;
+            inherited.extend(self.release_former().await.into_iter().flatten());
+        }
+        tokio::select! {
+            never = self.track_peers(inherited, endpoint) => never,
+            never = self.claim() => never,
+        }
     }
 
     /// Returns the reply channel if the next holder has asked for the address.

@@ -8,12 +8,12 @@ use forebay_cluster::{
     options::ClusterConfig,
 };
 use forebay_meta::{Command, Reply, state::Identity};
+use forebay_recovery::Recovery;
 
 use crate::{
     admin,
     config::{Config, ExportConfig},
     fleet::Fleet,
-    recovery::Recovery,
 };
 
 /// Becomes a member of the cluster, before anything is served.
@@ -25,16 +25,16 @@ pub(super) async fn join(
 ) -> anyhow::Result<Arc<Cluster>> {
     let cache_bytes = config.cache.store_bytes.unwrap_or(config.cache.ram).max(config.cache.ram);
     let seeds = cluster.group.and_then(|port| Some(fleet?.seeds(port)));
-    let seeds = Some(recovery.guard(seeds.unwrap_or_else(|| Arc::new(cluster.seeds.clone())), cluster.group.is_some()));
+    let seeds = Some(recovery.guard(seeds.unwrap_or_else(|| Arc::new(cluster.seeds.clone()))));
     let options = NodeOptions { data_dir: config.data_dir.clone(), nfs: config.listen, cache_bytes, seeds, cluster };
     let identity =
         |cluster: uuid::Uuid| Identity { cluster: cluster.to_string(), handle_key: uuid::Uuid::new_v4().into_bytes() };
     let joined = tokio::select! {
-        joined = Cluster::start_observed(options, identity, &recovery.search) => joined,
+        joined = Cluster::start_observed(options, identity, &recovery.joining) => joined,
         restart = recovery.watch() => Err(restart.into()),
     };
     recovery.disconnect().await;
-    if let (Err(_), Some(search)) = (&joined, recovery.search.get()) {
+    if let (Err(_), Some(search)) = (&joined, recovery.joining.search.get()) {
         search.metadata.close().await;
     }
     let cluster = joined?;

@@ -27,7 +27,7 @@ use forebay_server::server::fencing;
 use forebay_sources::{
     budget::{Budget, BudgetMode},
     counters::SourceCounters,
-    metered::MeteredSource,
+    metered::{MeteredSource, REFERRALS_MAX},
 };
 use forebay_store::{Cache, CacheOptions, OpenError, QUEUE_BYTES, StoreOptions};
 use forebay_telemetry::panics::permanent;
@@ -407,20 +407,32 @@ impl RemoteSources {
         path: &str,
         work: impl FnOnce(Arc<dyn RemoteSource>) -> F,
     ) -> Result<T, SourceError> {
-        let source = self.uncached(export, path).await.ok_or(SourceError::UNSUPPORTED)?;
+        let mut address = export.source.clone();
+        if let SourceConfig::Nfs4(server) | SourceConfig::Nfs3(server) = &mut address {
+            server.path = path.to_owned();
+        }
+        let source = self.uncached(export, &address).await.ok_or(SourceError::UNSUPPORTED)?;
         let result = work(source.clone()).await;
         source.close().await;
         result
     }
 
-    /// An uncached source for a path on an export's server, which the caller must close. `None` if the export is local,
-    /// or TLS cannot be set up.
-    pub(crate) async fn uncached(&self, export: &ExportConfig, path: &str) -> Option<Arc<dyn RemoteSource>> {
+    /// An uncached source for an export's root, behind any referrals. The caller must close it.
+    pub(crate) async fn uncached_root(&self, export: &ExportConfig) -> Result<Arc<dyn RemoteSource>, String> {
         let mut address = export.source.clone();
-        if let SourceConfig::Nfs4(server) | SourceConfig::Nfs3(server) = &mut address {
-            server.path = path.to_owned();
+        for _ in 0..REFERRALS_MAX {
+            let source = self.uncached(export, &address).await.ok_or("TLS cannot be set up")?;
+            let Some(referral) = source.locate().await.transpose() else { return Ok(source) };
+            source.close().await;
+            let Referral { host, port, path, .. } = referral.map_err(|error| error.to_string())?;
+            address = SourceConfig::Nfs4(Server { host, port, path });
         }
-        let source = self.connect(export, &address, &Arc::new(SourceCounters::new("")))?;
+        Err(SourceError::MOVED.to_string())
+    }
+
+    /// `None` if the export is local, or TLS cannot be set up.
+    async fn uncached(&self, export: &ExportConfig, address: &SourceConfig) -> Option<Arc<dyn RemoteSource>> {
+        let source = self.connect(export, address, &Arc::new(SourceCounters::new("")))?;
         // A new connection counts as down at first, and calls fail early then.
         let deadline = tokio::time::Instant::now() + export.network.timeout;
         while source.health() == Health::Down && tokio::time::Instant::now() < deadline {

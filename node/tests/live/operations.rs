@@ -236,11 +236,17 @@ fn configuration_is_checked_and_reloaded() {
         || farm.status(0).unwrap().exports.iter().map(|it| format!("{} {}", it.name, it.access)).collect::<Vec<_>>();
     reload(&export("/a", "", "readonly"), "nothing was changed");
     assert_eq!(exports(), ["/a rw"]);
+    let problems = || farm.http_get(farm.admin(0), "/v1/problems").unwrap();
+    farm.wait("the problem", || problems().contains("not in effect: it was rejected"));
     reload(
         &format!("nfs3 = false\n{}{}", export("/a", "", "ro"), export("/b", "", "rw")),
         "only after a restart settings=\"nfs3\"",
     );
     farm.wait("the new exports", || exports() == ["/a ro", "/b rw"]);
+    farm.wait("the problem", || problems().contains("need a restart: nfs3"));
+    fs::write(&file, format!("ram_cache = '1 gb'\n{}", export("/a", "", "rw"))).unwrap();
+    farm.nodes[0].as_ref().unwrap().signal(libc::SIGHUP);
+    farm.wait("no problem", || !problems().contains("reload-incomplete"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

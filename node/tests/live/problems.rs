@@ -97,6 +97,26 @@ fn problems_of_sources_disks_and_backups_appear_and_clear() {
 }
 
 #[test]
+fn failed_pin_and_rule_without_exports_are_problems() {
+    let mut farm = Farm::new(0);
+    let home = farm.home.path().to_owned();
+    fs::write(home.join("tree/small"), "content").unwrap();
+    fs::write(home.join("tree/too-large"), vec![1; 40 << 20]).unwrap();
+    let node = [
+        format!("--export=/t={},no_root_squash", farm.source_url("/tree")),
+        format!("--export=/all=nfs://{}/,discover=on,127.0.0.0/8", farm.nfs(1)),
+        format!("--cache={}", home.join("disk").display()),
+        "--cache-size=32MiB".into(),
+    ];
+    farm.start_standalone(0, &node);
+    assert!(!appears(&farm, 0, "discovery-failed", "cannot discover"), "the problem is critical");
+    assert!(!forebay(farm.admin(0), None, &["pin", "/t"]).status.success());
+    appears(&farm, 0, "pin-failed", "has failed for");
+    assert!(forebay(farm.admin(0), None, &["unpin", "/t"]).status.success());
+    clears(&farm, 0, "pin-failed");
+}
+
+#[test]
 fn lost_quorum_appears_and_clears() {
     let mut farm = Farm::new(3);
     (0..3).for_each(|node| farm.start(node));

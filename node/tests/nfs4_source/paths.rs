@@ -18,7 +18,7 @@ use forebay_node::source::{
 
 use crate::{
     common::{Lab, Running, no_squash},
-    nfs4_source::{Bench, user, wait_until_up},
+    nfs4_source::{user, wait_until_up},
 };
 
 /// Returns a function that makes a source for a path.
@@ -66,8 +66,11 @@ async fn hung_export_does_not_mark_its_server_down() {
 /// After a failover, an ACL can be the first thing that a node itself requests from a source.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acl_support_is_determined_before_any_other_request() {
-    let bench = Bench::new().await;
-    let metered = MeteredSource::new(bench.source.clone(), Budget::new(BudgetMode::None, None, 0.0), "test");
+    let lab = Lab::default();
+    let running = lab.start().await;
+    // Unlike a source with a connection of its own, this one sends nothing until it is used.
+    let source = connection_to(&running, Duration::from_secs(60))("/data");
+    let metered = MeteredSource::new(source, Budget::new(BudgetMode::None, None, 0.0), "test");
     metered.follow_referrals(|_| None);
     assert_eq!(metered.acl_model(), None);
     assert_eq!(metered.determine_acl_model().await, Ok(Some(forebay_vfs::acl::AclModel::Nfs4)));

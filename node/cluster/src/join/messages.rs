@@ -2,7 +2,7 @@
 //!
 //! Nodes of different releases exchange these messages, so the order of existing variants and fields must not change.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use forebay_meta::state::NodeDescription;
 use serde::{Deserialize, Serialize};
@@ -48,6 +48,9 @@ pub(super) enum JoinRequest {
     },
     /// From a member that searches for others. Release 0.1.0 cannot decode this request.
     Introduce(Sighting),
+    /// As `Hello`, but a member whose replica is open replies with `Introduced`, and any node that is about to
+    /// recover the cluster with `Member`.
+    Inquire,
 }
 
 /// What a member says about itself outside Raft.
@@ -63,6 +66,8 @@ pub struct Sighting {
     /// The index of the last entry that its replica has applied.
     pub applied: Option<u64>,
     pub has_quorum: bool,
+    /// The voters that it needs a majority of. None, if it has not received a configuration yet.
+    pub voters: BTreeSet<u64>,
 }
 
 /// The start of the reason with which a node of too old a release is refused.

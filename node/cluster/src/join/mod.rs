@@ -11,6 +11,7 @@
 //!   on disk before it is sent, and only the candidate that received it can release it.
 
 mod auth;
+mod census;
 mod client;
 mod files;
 mod joiner;
@@ -20,7 +21,12 @@ mod seeds;
 mod service;
 mod whereabouts;
 
-use std::{io, path::PathBuf, time::SystemTime};
+use std::{
+    io,
+    path::PathBuf,
+    sync::{Arc, OnceLock},
+    time::SystemTime,
+};
 
 use forebay_meta::MetadataStore;
 use forebay_proto::cluster::ClusterId;
@@ -28,6 +34,7 @@ use forebay_proto::cluster::ClusterId;
 pub(crate) use self::whereabouts::Whereabouts;
 pub use self::{
     auth::{Token, TokenKey},
+    census::{Answer, Census},
     files::{Membership, MembershipFiles},
     joiner::{Joiner, with_status},
     messages::Sighting,
@@ -47,6 +54,16 @@ pub const JOIN_TOKEN: &str = "join.token";
 
 /// Identifies a node that has no node ID yet: a digest of its public key.
 type InstanceId = [u8; 16];
+
+/// The parts of a starting node that work without a quorum.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct Joining {
+    /// Set once the join endpoint is served.
+    pub census: OnceLock<Census>,
+    /// Set once the node is a member, and its replica is open.
+    pub search: OnceLock<Arc<Search>>,
+}
 
 /// Why a node cannot become a cluster member.
 #[derive(Debug, thiserror::Error)]

@@ -11,14 +11,12 @@ use forebay_meta::{
 use futures_util::future::join_all;
 
 use super::{
-    client::{self, RPC_TIMEOUT},
+    census::Census,
+    client,
     files::Membership,
     messages::{JoinReply, JoinRequest, Sighting},
-    seeds::Seeds,
-    service::JoinService,
     whereabouts::Whereabouts,
 };
-use crate::host::Host;
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// With a quorum, only the leader searches, in one of this many rounds.
@@ -38,14 +36,17 @@ impl Sighting {
     pub fn supersedes(&self, other: &Self) -> bool {
         self.authority != other.authority && self.node.saturating_sub(other.node) > NODES_SKIPPED / 2
     }
+
+    /// Whether this node's replica has a later state than that of `other`.
+    pub fn is_more_recent_than(&self, other: &Self) -> bool {
+        self.supersedes(other) || self.authority == other.authority && self.applied > other.applied
+    }
 }
 
 /// A member's knowledge of its cluster that needs no quorum.
 #[non_exhaustive]
 pub struct Search {
-    pub(crate) host: Arc<dyn Host>,
-    pub(crate) seeds: Arc<dyn Seeds>,
-    pub(crate) service: Arc<JoinService>,
+    pub(crate) census: Census,
     pub(crate) whereabouts: Arc<Whereabouts>,
     /// The local replica.
     pub metadata: MetadataStore,
@@ -53,7 +54,7 @@ pub struct Search {
 
 impl std::fmt::Debug for Search {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Search").field("seeds", &self.seeds).finish_non_exhaustive()
+        f.debug_struct("Search").field("seeds", &self.census.seeds).finish_non_exhaustive()
     }
 }
 
@@ -79,7 +80,7 @@ impl Search {
 
     /// The other nodes with this cluster ID that respond now.
     pub async fn survivors(&self) -> Vec<Sighting> {
-        let seeds = self.resolve(self.seeds.names().await.unwrap_or_default()).await;
+        let seeds = self.resolve(self.census.seeds.names().await.unwrap_or_default()).await;
         self.ask(&seeds | &self.members().into_iter().collect()).await
     }
 
@@ -94,7 +95,7 @@ impl Search {
                 continue;
             }
             turn = turn.wrapping_add(1);
-            let (names, members) = (self.seeds.names().await.unwrap_or_default(), self.members());
+            let (names, members) = (self.census.seeds.names().await.unwrap_or_default(), self.members());
             let addresses = if me.has_quorum {
                 // Only a seed that is not a member can belong to another group.
                 let seeds = self.resolve(names).await;
@@ -119,7 +120,7 @@ impl Search {
     }
 
     async fn resolve(&self, names: Vec<String>) -> BTreeSet<SocketAddr> {
-        let resolved = join_all(names.iter().map(|name| client::resolve(&*self.seeds, name))).await;
+        let resolved = join_all(names.iter().map(|name| client::resolve(&*self.census.seeds, name))).await;
         resolved.into_iter().flatten().flatten().collect()
     }
 
@@ -132,16 +133,10 @@ impl Search {
         others
     }
 
-    /// Tries the configured token too, because a restored cluster does not know the rotated one.
     async fn introduce(&self, address: SocketAddr, me: &Sighting) -> Option<Sighting> {
-        for token in self.service.tokens() {
-            let request = JoinRequest::Introduce(me.clone());
-            match client::call(self.host.join_transport(), &token, address, request, RPC_TIMEOUT).await {
-                Ok(JoinReply::Introduced(other)) => return Some(other),
-                Err(error) if client::is_rejection(&error) => {}
-                _ => break,
-            }
+        match self.census.call(address, &JoinRequest::Introduce(me.clone())).await? {
+            JoinReply::Introduced(other) => Some(other),
+            _ => None,
         }
-        None
     }
 }

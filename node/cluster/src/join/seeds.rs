@@ -14,6 +14,17 @@ pub trait Seeds: std::fmt::Debug + Send + Sync + 'static {
         false
     }
 
+    /// This node's own name, if the seeds are the instances of a group.
+    fn own_name(&self) -> Option<String> {
+        None
+    }
+
+    /// The group's instances and those in `former`, without those whose termination is confirmed. The list is not cached,
+    /// and is newer than the confirmations.
+    async fn not_terminated(&self, _former: &[String]) -> Result<Vec<String>, String> {
+        Err("the seeds are not an Auto Scaling group".into())
+    }
+
     /// The seeds that may be members although they do not respond. No cluster is bootstrapped until each has answered
     /// as a new node.
     fn in_service(&self) -> Vec<String> {

@@ -54,6 +54,7 @@ pub struct JoinService {
     is_member: AtomicBool,
     /// A draining node admits no others. If it is the last, they continue from its final backup.
     pub(crate) is_draining: AtomicBool,
+    pub(super) is_recovering: AtomicBool,
     member: OnceLock<(MetadataStore, Membership)>,
     pub(crate) whereabouts: OnceLock<Arc<Whereabouts>>,
 }
@@ -82,6 +83,7 @@ impl JoinService {
             vote,
             is_member,
             is_draining: AtomicBool::new(false),
+            is_recovering: AtomicBool::new(false),
             member: OnceLock::new(),
             whereabouts: OnceLock::new(),
         }))
@@ -109,6 +111,15 @@ impl JoinService {
                 .read(|state| state.secrets.secret(JOIN_TOKEN).map(|secret| TokenKey::new(secret, &self.token.name)))
         };
         self.member.get().and_then(rotated)
+    }
+
+    /// The reply to `Inquire`.
+    pub(super) fn describe(&self) -> JoinReply {
+        match self.whereabouts.get() {
+            Some(whereabouts) => JoinReply::Introduced(whereabouts.sighting()),
+            None if self.is_member.load(Ordering::Acquire) => JoinReply::Member,
+            None => JoinReply::Candidate { instance: self.instance, expect: self.expect },
+        }
     }
 
     /// Persists the membership and stops granting votes. Holds the vote lock to exclude a concurrent vote request.
@@ -215,6 +226,8 @@ impl JoinHandler for JoinService {
                 }
                 None => JoinReply::Deferred("not a cluster member yet".into()),
             },
+            JoinRequest::Inquire if self.is_recovering.load(Ordering::SeqCst) => JoinReply::Member,
+            JoinRequest::Inquire => self.describe(),
             _ if has_joined => JoinReply::Member,
             JoinRequest::Hello => JoinReply::Candidate { instance: self.instance, expect: self.expect },
             JoinRequest::Vote { founder, round } => JoinReply::Voted(self.grant_vote(founder, round)),

@@ -82,6 +82,7 @@ impl Whereabouts {
             node: self.membership.node,
             control: self.control.clone(),
             applied,
+            voters: self.metadata.get().map(|metadata| metadata.group().newest_voters()).unwrap_or_default(),
             has_quorum: progress.1.is_some_and(|at| at.elapsed() < QUORUM_SILENCE),
         }
     }

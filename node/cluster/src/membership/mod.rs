@@ -156,6 +156,11 @@ impl Cluster {
         self.vitals.verdict().quarantined.into_iter().map(|(node, fault)| (node, fault.to_string())).collect()
     }
 
+    /// Whether this node is one of them.
+    pub fn is_quarantined(&self) -> bool {
+        self.vitals.verdict().quarantined.contains_key(&self.me)
+    }
+
     /// The peers that respond on their control port, but not on their chunk port.
     pub fn blocked_peers(&self) -> BTreeSet<NodeId> {
         self.vitals.blocked_peers()

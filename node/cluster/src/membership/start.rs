@@ -6,20 +6,20 @@
 //! * The founder keeps the CA's key in its membership record until the key is in the metadata store.
 
 use std::{
-    sync::{Arc, OnceLock},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use forebay_meta::{
     Command, MetadataStore, Reply,
-    state::{Bytes as Stored, Identity, LATEST_VERSION, NodeDescription, NodeId},
+    state::{Bytes as Stored, Feature, Identity, LATEST_VERSION, NodeDescription, NodeId},
 };
 use forebay_proto::cluster::Weight;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    Cluster, HEARTBEAT_RETRY, NodeOptions, VIEW_POLL_INTERVAL,
+    Cluster, HEARTBEAT, HEARTBEAT_RETRY, NodeOptions, VIEW_POLL_INTERVAL,
     announce::{announce_address, wait_for_removal},
     handler::MembershipHandler,
     leader::Leader,
@@ -33,8 +33,8 @@ use crate::{
     control::{Control, ThisNode},
     host::{Host, Machine},
     join::{
-        AUTHORITY_CERTIFICATE, AUTHORITY_KEY, JoinError, JoinService, Joiner, Membership, MembershipFiles, Search,
-        TokenKey, Whereabouts,
+        AUTHORITY_CERTIFICATE, AUTHORITY_KEY, Census, JoinError, JoinService, Joiner, Joining, Membership,
+        MembershipFiles, Search, TokenKey, Whereabouts,
     },
     peers::Peers,
     renewal::Renewal,
@@ -56,31 +56,32 @@ impl Cluster {
         options: NodeOptions,
         new_identity: impl FnOnce(uuid::Uuid) -> Identity,
     ) -> anyhow::Result<Arc<Self>> {
-        Self::start_observed(options, new_identity, &OnceLock::new()).await
+        Self::start_observed(options, new_identity, &Joining::default()).await
     }
 
-    /// As [`Cluster::start`]. Sets `search` as soon as the replica is open, which does not need a quorum.
+    /// As [`Cluster::start`]. Fills in `joining` on the way.
     ///
     /// # Errors
     /// As [`Cluster::start`].
     pub async fn start_observed(
         options: NodeOptions,
         new_identity: impl FnOnce(uuid::Uuid) -> Identity,
-        search: &OnceLock<Arc<Search>>,
+        joining: &Joining,
     ) -> anyhow::Result<Arc<Self>> {
         let metrics = Arc::new(PeerMetrics::default());
         let host = Machine::bind(&options.cluster, options.data_dir.clone(), options.nfs, metrics.clone())?;
-        Self::start_with(Arc::new(host), metrics, options, new_identity, search).await
+        Self::start_with(Arc::new(host), metrics, options, new_identity, joining).await
     }
 
-    /// As [`Cluster::start`], on any host. Not part of the stable interface.
+    /// As [`Cluster::start_observed`], on any host. Not part of the stable interface.
     #[doc(hidden)]
     pub async fn start_on(
         host: Arc<dyn Host>,
         options: NodeOptions,
         new_identity: impl FnOnce(uuid::Uuid) -> Identity,
+        joining: &Joining,
     ) -> anyhow::Result<Arc<Self>> {
-        Self::start_with(host, Arc::default(), options, new_identity, &OnceLock::new()).await
+        Self::start_with(host, Arc::default(), options, new_identity, joining).await
     }
 
     async fn start_with(
@@ -88,7 +89,7 @@ impl Cluster {
         metrics: Arc<PeerMetrics>,
         options: NodeOptions,
         new_identity: impl FnOnce(uuid::Uuid) -> Identity,
-        observer: &OnceLock<Arc<Search>>,
+        joining: &Joining,
     ) -> anyhow::Result<Arc<Self>> {
         let config = &options.cluster;
         let files = MembershipFiles::open(&options.data_dir)?;
@@ -101,6 +102,9 @@ impl Cluster {
         let service = JoinService::new(token.clone(), files.clone(), &key, config.expect)?;
         let description = describe(&options, host.listen(service.clone()).await?);
         let seeds = options.seeds.clone().unwrap_or_else(|| Arc::new(config.seeds.clone()));
+        let census = Census { host: host.clone(), service: service.clone(), seeds: seeds.clone() };
+        // This function is the only one that sets the parts of `joining`, and `service.whereabouts`.
+        let _ = joining.census.set(census.clone());
         let membership = match membership {
             Some(membership) => membership,
             None => {
@@ -128,10 +132,9 @@ impl Cluster {
             files.save(&Membership { begins_with: None, ..membership.clone() })?;
         }
         service.open(metadata.clone(), membership.clone());
-        // These are the only places that set the two.
         let _ = service.whereabouts.set(whereabouts.clone());
-        let search = Arc::new(Search { host: host.clone(), seeds, service, whereabouts, metadata: metadata.clone() });
-        let _ = observer.set(search.clone());
+        let search = Arc::new(Search { census, whereabouts, metadata: metadata.clone() });
+        let _ = joining.search.set(search.clone());
         let is_member = tokio::select! {
             is_member = wait_for_metadata(&metadata, &*client, &membership, &description) => is_member,
             () = search.clone().run() => unreachable!("the search never ends"),
@@ -144,6 +147,8 @@ impl Cluster {
         }
         let is_first = metadata.read(|state| state.nodes.node(me).is_none_or(|node| node.epoch == 0));
         propose(&metadata, Command::Join { node: me, description: description.clone() }).await;
+        let machine = seeds.own_name();
+        record_machine(&metadata, me, &machine).await;
         let Reply::Epoch(epoch) = propose(&metadata, Command::StartEpoch { node: me }).await else {
             anyhow::bail!("the cluster has run out of boot epochs");
         };
@@ -176,7 +181,7 @@ impl Cluster {
             metrics,
             host,
             vitals: vitals.clone(),
-            join_service: search.service.clone(),
+            join_service: service,
             serving_tx,
             removed: CancellationToken::new(),
             stop: CancellationToken::new(),
@@ -195,6 +200,13 @@ impl Cluster {
         });
         let node =
             Node { me, epoch, ready_at, metadata: cluster.plane.clone(), control: client, leader: leader.clone() };
+        let store = cluster.plane.clone();
+        cluster.run(async move {
+            while !record_machine(&store, me, &machine).await {
+                tokio::time::sleep(HEARTBEAT).await;
+            }
+            std::future::pending().await
+        });
         cluster.run(renewal.run());
         cluster.run(leader.clone().run_lease_loop());
         cluster.run(leader.clone().run_supervision());
@@ -252,6 +264,15 @@ async fn wait_for_metadata(
         () = caught_up => true,
         () = announce_address(metadata, control, membership, description) => false,
     }
+}
+
+/// Returns `false` while the cluster's upgrade is not finalised.
+async fn record_machine(metadata: &MetadataStore, node: NodeId, name: &Option<String>) -> bool {
+    let is_supported = metadata.read(|state| state.supports(Feature::Generations));
+    if is_supported && metadata.read(|state| state.nodes.machines().get(&node) != Some(name)) {
+        propose(metadata, Command::SetMachine { node, name: name.clone() }).await;
+    }
+    is_supported
 }
 
 /// Proposes an idempotent command, retrying until it is committed.

@@ -1,15 +1,23 @@
-//! Problems of a node itself: its quorum, its disk, its backups, its clients and its admin port.
+//! Problems of a node itself: its quorum, its disk, its backups, its pins, its configuration, its clients and its admin port.
+
+use forebay_recovery::Place;
 
 use super::NO_QUORUM;
 use crate::admin::{
     AdminState,
     finding::{Finding, Severity, add_finding},
+    jobs,
 };
 
+const PINS_SHOWN: usize = 10;
+
 pub(super) fn add(admin: &AdminState, findings: &mut Vec<Finding>) {
-    let expects_lease = admin.cluster.as_ref().is_some_and(|cluster| !cluster.quarantined().contains_key(&cluster.me));
+    let recovery = admin.health.recovery.get();
+    let expects_lease = admin.cluster.as_ref().is_some_and(|cluster| !cluster.is_quarantined());
     if expects_lease && admin.health.is_serving() && !admin.server.may_mutate() {
-        let why = "no quorum: reads continue, but changes and locks are blocked".to_owned();
+        let obstacle = recovery.and_then(|recovery| recovery.obstacle());
+        let obstacle = obstacle.map(|it| format!("; this node does not recover the cluster: {it}")).unwrap_or_default();
+        let why = format!("no quorum: reads continue, but changes and locks are blocked{obstacle}");
         let advice = "Start the stopped voters with their data directories, or repair the network between the nodes. \
             If they are lost for good, run `forebay recover`.";
         add_finding(findings, Severity::Critical, NO_QUORUM, why, advice);
@@ -33,11 +41,28 @@ pub(super) fn add(admin: &AdminState, findings: &mut Vec<Finding>) {
         }
     }
     let has_backups = admin.backup.as_ref().is_some_and(|backup| !backup.statuses().is_empty());
-    let recovery_export = admin.health.recovery_export.lock().clone().filter(|_| has_backups);
-    if recovery_export.is_some_and(|url| admin.network.sources().iter().all(|source| source.url != url)) {
+    let is_written = |it: &Place| it.directory.is_some() || admin.network.sources().iter().any(|to| to.url == it.name);
+    if has_backups && recovery.is_some_and(|recovery| !recovery.first_place().is_some_and(is_written)) {
         let why = "new nodes would not find the cluster's backups, and could form a second cluster".to_owned();
         let advice = "Make one of the cluster's writable exports the first in every node's configuration.";
         add_finding(findings, Severity::Warning, "backup-not-configured", why, advice);
+    }
+    if let Some(cause) = admin.health.unapplied.lock().clone() {
+        let advice = "Check the file with `forebay config check`, and then reload or restart the node.";
+        add_finding(
+            findings,
+            Severity::Warning,
+            "reload-incomplete",
+            format!("the configuration is not in effect: {cause}"),
+            advice,
+        );
+    }
+    for (name, status) in jobs::failed_pins(admin).into_iter().take(PINS_SHOWN) {
+        let first = status.failures.first().map(|it| format!(": {:?}: {:?}", it.path, it.reason)).unwrap_or_default();
+        let why =
+            format!("the pin {name:?} has failed for {} of {} files{first}", status.totals.failed, status.totals.files);
+        let advice = "`forebay jobs` shows the failures. Remove their cause and pin the files again, or unpin them.";
+        add_finding(findings, Severity::Warning, "pin-failed", why, advice);
     }
     for (name, address) in admin.server.duplicate_client_names() {
         let why = format!("two clients are named `{name}` and revoke each other's opens and locks; one is {address}");

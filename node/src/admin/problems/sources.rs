@@ -36,9 +36,14 @@ pub(super) fn add(admin: &AdminState, findings: &mut Vec<Finding>) {
     }
     for (key, error) in admin.exports.iter().flat_map(|exports| exports.failures()).take(FAILED_MAX) {
         if table::is_rule(&key) {
-            let advice = "Known exports are still served. `forebay probe` shows what the server lists.";
+            let (severity, advice) = match admin.exports.as_ref().is_some_and(|exports| exports.has_discovered(&key)) {
+                true => {
+                    (Severity::Warning, "Known exports are still served. `forebay probe` shows what the server lists.")
+                }
+                false => (Severity::Critical, "None of them is served. `forebay probe` shows what the server lists."),
+            };
             let why = format!("cannot discover the exports of {}: {error}", key.split(' ').next().unwrap_or_default());
-            add_finding(findings, Severity::Warning, "discovery-failed", why, advice);
+            add_finding(findings, severity, "discovery-failed", why, advice);
         } else {
             let advice = "Correct the export's options or this node's settings. The node retries every few seconds.";
             add_finding(findings, Severity::Critical, "export-failed", format!("cannot serve {key}: {error}"), advice);

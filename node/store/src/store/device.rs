@@ -7,11 +7,12 @@ use std::{
     fs::File,
     io,
     mem::MaybeUninit,
-    os::unix::fs::MetadataExt,
+    os::{
+        fd::AsRawFd as _,
+        unix::fs::{FileExt as _, MetadataExt},
+    },
     path::{Path, PathBuf},
 };
-
-use rustix::io::Errno;
 
 use super::{aligned::AlignedBuffer, layout::BLOCK};
 
@@ -66,11 +67,15 @@ fn read_full(file: &File, memory: &mut [MaybeUninit<u8>], offset: u64) -> io::Re
     let wanted = memory.len();
     let mut done = 0;
     while done < wanted {
-        match rustix::io::pread(file, &mut memory[done..], offset + done as u64) {
-            Ok(([], _)) => return Err(io::ErrorKind::UnexpectedEof.into()),
-            Ok((read, _)) => done += read.len(),
-            Err(Errno::INTR) => {}
-            Err(errno) => return Err(errno.into()),
+        let (rest, at) = (&mut memory[done..], (offset + done as u64).cast_signed());
+        // SAFETY: the call writes at most `rest.len()` bytes. It uses the C library, where the chaos harness can make it hang.
+        match unsafe { libc::pread64(file.as_raw_fd(), rest.as_mut_ptr().cast(), rest.len(), at) } {
+            0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+            read @ 1.. => done += read.cast_unsigned(),
+            _ => match io::Error::last_os_error() {
+                error if error.kind() == io::ErrorKind::Interrupted => {}
+                error => return Err(error),
+            },
         }
     }
     Ok(done)
@@ -84,24 +89,11 @@ impl Device for FileDevice {
     }
 
     fn write(&self, block: u64, bytes: &[u8]) -> io::Result<()> {
-        let mut offset = block * BLOCK as u64;
-        let mut rest = bytes;
-        while !rest.is_empty() {
-            match rustix::io::pwrite(&self.file, rest, offset) {
-                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(count) => {
-                    rest = &rest[count..];
-                    offset += count as u64;
-                }
-                Err(Errno::INTR) => {}
-                Err(errno) => return Err(errno.into()),
-            }
-        }
-        Ok(())
+        self.file.write_all_at(bytes, block * BLOCK as u64)
     }
 
     fn sync(&self) -> io::Result<()> {
-        rustix::fs::fdatasync(&self.file).map_err(io::Error::from)
+        self.file.sync_data()
     }
 
     fn check(&self) -> io::Result<()> {

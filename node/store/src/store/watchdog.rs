@@ -6,7 +6,7 @@
 use std::{
     collections::BTreeMap,
     io,
-    sync::Arc,
+    sync::{Arc, mpsc},
     time::{Duration, Instant},
 };
 
@@ -49,7 +49,20 @@ impl Watchdog {
         None
     }
 
-    fn run<T>(&self, call: impl FnOnce() -> T) -> T {
+    /// Runs `work` on a thread, which is abandoned if a device call runs for [`FAIL_AFTER`]. Blocks.
+    pub(crate) fn supervise<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+        let (sender, result) = mpsc::sync_channel(1);
+        std::thread::Builder::new().name("cache-opener".into()).spawn(move || drop(sender.send(work())))?;
+        while !self.exceeds(FAIL_AFTER) {
+            match result.recv_timeout(POLL_INTERVAL) {
+                Err(mpsc::RecvTimeoutError::Timeout) => {}
+                result => return result.map_err(io::Error::other),
+            }
+        }
+        Err(io::Error::new(io::ErrorKind::TimedOut, "the device has not responded for a minute"))
+    }
+
+    pub(super) fn run<T>(&self, call: impl FnOnce() -> T) -> T {
         let number = {
             let (last, running) = &mut *self.calls.lock();
             *last += 1;
@@ -89,5 +102,24 @@ impl Device for Watched {
 
     fn check(&self) -> io::Result<()> {
         self.watchdog.run(|| self.device.check())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn opening_is_abandoned_if_a_call_hangs() {
+        let (watchdog, (_open, gate)) = (Arc::<Watchdog>::default(), mpsc::channel::<()>());
+        assert_eq!(watchdog.supervise(|| 7).unwrap(), 7);
+        let watched = watchdog.clone();
+        let hanging = move || {
+            watched.run(|| {
+                watched.advance(FAIL_AFTER);
+                gate.recv()
+            })
+        };
+        assert_eq!(watchdog.supervise(hanging).unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }

@@ -53,7 +53,10 @@ impl Store {
         metrics: Arc<CacheMetrics>,
     ) -> Result<(Arc<Self>, JoinHandle<()>), OpenError> {
         let watchdog = Arc::<Watchdog>::default();
-        let recovered = read_store(opener(false)?, (limits.clock)(), &watchdog)?;
+        let (watched, now) = (watchdog.clone(), (limits.clock)());
+        let opening = move || Ok((read_store(watched.run(|| opener(false))?, now, &watched)?, opener));
+        let hangs = |source| OpenError::Io { path: std::path::PathBuf::from("(opening the store)"), source };
+        let (recovered, opener) = watchdog.supervise(opening).map_err(hangs)??;
         metrics.recovered_damage.increment(recovered.damaged);
         let queue_blocks = u32::try_from(limits.queue_bytes / BLOCK as u64).unwrap_or(u32::MAX).clamp(2, 1 << 28);
         let unwritten = recovered.pinned_files.iter().filter(|(_, written)| **written == 0);

@@ -78,8 +78,8 @@ pub fn restore(
     let restoring = data_dir.join(RESTORING);
     remove(&restoring)?;
     let (name, cluster) = (name.map(str::to_owned), header.cluster.clone());
-    let plan = Plan { name, cluster, reclaim, gaps: Gaps::times(1), claims_at: None };
-    let result = build_from_backup(&restoring, &plan, &mut decryptor).and_then(|restored| {
+    let plan = Plan { name, cluster, reclaim, gaps: Gaps::times(1), claims_at: None, seed: backup::seed };
+    let result = build(&restoring, &plan, &mut decryptor).and_then(|restored| {
         // Move the metadata store first: a node with a membership but no store would wait for its peers forever.
         for part in PARTS {
             let from = restoring.join(part);
@@ -109,9 +109,11 @@ pub(crate) struct Plan {
     pub(crate) gaps: Gaps,
     /// See [`Claim::at`].
     pub(crate) claims_at: Option<(String, u64)>,
+    pub(crate) seed: backup::Seed,
 }
 
-pub(crate) fn build_from_backup<R: Read>(
+/// Builds a data directory from a backup. Blocks.
+pub(crate) fn build<R: Read>(
     directory: &Path,
     plan: &Plan,
     decryptor: &mut Decryptor<R>,
@@ -124,12 +126,11 @@ pub(crate) fn build_from_backup<R: Read>(
             io_error
         })
     };
-    let restored = build(directory, plan, next);
+    let restored = build_from_chunks(directory, plan, next);
     restored.map_err(|error| format_error.map_or(error, Into::into))
 }
 
-/// Builds a data directory from the chunks that `next` yields. Blocks.
-pub(crate) fn build(
+fn build_from_chunks(
     directory: &Path,
     plan: &Plan,
     next: impl FnMut() -> io::Result<Option<Bytes>>,
@@ -146,7 +147,7 @@ pub(crate) fn build(
     ];
     let reclaim_ms = u64::try_from(plan.reclaim.as_millis()).unwrap_or(u64::MAX);
     let mode = RestoreMode::Cluster { public_key: node_key.public_key().to_vec(), secrets, reclaim_ms };
-    let restored = backup::restore_with_gaps(directory, mode, plan.gaps, next)?;
+    let restored = backup::restore_with(directory, mode, plan.gaps, plan.seed, next)?;
     let certificate = authority.issue(restored.founder, node_key.public_key(), SystemTime::now())?;
     let membership = Membership {
         name: name.to_owned(),

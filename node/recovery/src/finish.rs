@@ -16,8 +16,8 @@ use crate::backup::{
 
 impl Recovery {
     /// For the last node, once it has stopped serving and has closed its membership.
-    pub(crate) async fn write_final_backup(&self) {
-        let (Some(key), Some(search)) = (&self.key, self.search.get()) else { return };
+    pub async fn write_final_backup(&self) {
+        let (Some(key), Some(search)) = (&self.key, self.search()) else { return };
         if !search.metadata.read(|state| state.supports(Feature::Generations)) {
             return tracing::warn!("no final backup, because the upgrade is not finalised");
         }
@@ -34,7 +34,8 @@ impl Recovery {
     async fn finish(&self, key: &RecoveryKey, search: &Search) -> io::Result<String> {
         let (cluster, claimant) = (search.membership().cluster.to_string(), Claimant::of(search.membership()));
         let survey = self.places.survey(Wanted::Id(&cluster)).await?;
-        let place = survey.map(|survey| survey.place).or(self.places.names().into_iter().next());
+        let first = self.places.all.first().map(|place| place.name.clone());
+        let place = survey.map(|survey| survey.place).or(first);
         let place = place.ok_or_else(|| io::Error::other("the node's configuration has no destination for backups"))?;
         let backups = self.places.open(&place, true).await?;
         let generations = Generations { backups: &backups, cluster: &cluster };

@@ -65,15 +65,13 @@ impl Generations<'_> {
     pub(crate) async fn newest(self) -> io::Result<Generation> {
         let Some(folder) = found(self.backups.child(DIRECTORY, false).await)? else { return Ok(Generation::default()) };
         let (mut number, mut claim, mut step) = (0_u64, None, 1_u64);
-        // The step doubles while claims exist, and then halves.
-        let mut is_growing = true;
-        while step > 0 {
+        // The step doubles while claims exist, and starts again at the first that does not.
+        loop {
             match found(folder.read_link(&format!("{}.{}", self.cluster, number + step)).await)? {
-                Some(content) => (number, claim) = (number + step, Some(content)),
-                None => is_growing = false,
+                Some(content) => (number, claim, step) = (number + step, Some(content), (2 * step).min(1 << 16)),
+                None if step > 1 => step = 1,
+                None => break,
             }
-            step = if is_growing && step < 1 << 32 { step * 2 } else { step / 2 };
-            is_growing &= step < 1 << 32;
         }
         let invalid = || io::Error::other(format!("{DIRECTORY}/{}.{number} is not a claim", self.cluster));
         let claimant = claim.map(|content| Claimant::decode(&content).ok_or_else(invalid)).transpose()?;

@@ -1,12 +1,12 @@
 //! `forebay recover`: continues the cluster from its most recent state, on the operator's word.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use forebay_cluster::join::{Search, Sighting};
 use forebay_meta::state::NodeId;
 
-use super::{Recovery, Request, Restart, rebuild::Origin};
+use super::{Recovery, Request, Restart};
 use crate::backup::data_dir;
 
 /// Longer than a round of a joining node.
@@ -32,7 +32,7 @@ impl Recovery {
     }
 
     async fn recover(&self, is_confirmed: bool) -> anyhow::Result<String> {
-        let search = self.search.get();
+        let search = self.search();
         let absent = match search {
             Some(search) => check_survivors(search).await?,
             None => {
@@ -45,30 +45,15 @@ impl Recovery {
             }
         };
         let survey = self.survey().await.context("cannot read the backups, beside which the cluster is claimed")?;
-        let has_state = |search: &&Arc<Search>| search.metadata.read(|state| state.identity.is_some());
-        let replica = search
-            .filter(has_state)
-            .map(|it| (it.membership().cluster.to_string(), Origin::Replica(it.metadata.clone())));
-        let backup = match survey.as_ref().filter(|_| self.key.is_some()) {
-            Some(survey) => Some((survey.backup.cluster.clone(), self.download(survey).await?)),
-            None => None,
-        };
-        let (cluster, origin) = match (replica, backup) {
-            (Some(replica), Some(backup)) if backup.1.time_ms().await? > replica.1.time_ms().await? => backup,
-            (Some(newest), _) | (None, Some(newest)) => newest,
-            (None, None) => bail!("this node has no replica, and finds no backup that it has the key for"),
-        };
-        let from = match survey.as_ref().filter(|_| matches!(origin, Origin::Backup(..))) {
-            Some(survey) => format!("the newest backup at {}", survey.place),
-            None => "this node's replica".to_owned(),
-        };
+        let origin = self.newest_state(survey.as_ref()).await?;
+        let from = &origin.description;
         ensure!(
             is_confirmed,
             "nothing was changed. Make sure that these are stopped and stay so: {absent}. Then repeat the command with \
              --confirm-stopped, to continue from {from}"
         );
         ensure!(search.is_none_or(|search| !search.me().has_quorum), "the cluster has regained its quorum");
-        let summary = self.stage(&cluster, &origin, survey.as_ref()).await?;
+        let summary = self.stage(&origin, survey.as_ref()).await?;
         Ok(format!("continuing from {from}: {} exports, {} clients that may reclaim", summary.exports, summary.clients))
     }
 }
@@ -79,8 +64,7 @@ async fn check_survivors(search: &Search) -> anyhow::Result<String> {
     if let Some(other) = [&me].into_iter().chain(&survivors).find(|node| node.has_quorum) {
         bail!("node {} at {} has a quorum, so there is nothing to recover", other.node, other.control);
     }
-    let is_newer =
-        |other: &&Sighting| other.supersedes(&me) || other.authority == me.authority && other.applied > me.applied;
+    let is_newer = |other: &&Sighting| other.is_more_recent_than(&me);
     if let Some(other) = survivors.iter().filter(is_newer).max_by_key(|other| (other.supersedes(&me), other.applied)) {
         bail!("node {} at {} has a more recent replica: run this command there", other.node, other.control);
     }

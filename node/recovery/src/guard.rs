@@ -40,6 +40,9 @@ impl Recovery {
         match &*self.failure.lock() {
             Some((_, error)) => format!("cannot restore the cluster's backup at {place}: {error}"),
             None if survey.is_final() => format!("restoring the final backup at {place}"),
+            None if let Some(obstacle) = self.obstacle() => {
+                format!("waiting for a member, or to restore the cluster's backup at {place}: {obstacle}")
+            }
             None => format!(
                 "waiting for a member, because the cluster has a backup at {place} and may still run. If all its nodes \
                  are lost, run `forebay recover` here. To start afresh, use another --cluster name"
@@ -47,17 +50,15 @@ impl Recovery {
         }
     }
 
-    /// Adds the evidence of the backups to a joining node's seeds. The instances of a group are all new each time that it
-    /// grows from zero, so there that is no sign of a first start.
-    pub(crate) fn guard(self: &Arc<Self>, seeds: Arc<dyn Seeds>, is_group: bool) -> Arc<dyn Seeds> {
-        Arc::new(GuardedSeeds { seeds, is_group, recovery: Arc::downgrade(self) })
+    /// Adds the evidence of the backups to a joining node's seeds.
+    pub fn guard(self: &Arc<Self>, seeds: Arc<dyn Seeds>) -> Arc<dyn Seeds> {
+        Arc::new(GuardedSeeds { seeds, recovery: Arc::downgrade(self) })
     }
 }
 
 #[derive(Debug)]
 struct GuardedSeeds {
     seeds: Arc<dyn Seeds>,
-    is_group: bool,
     recovery: std::sync::Weak<Recovery>,
 }
 
@@ -71,11 +72,20 @@ impl Seeds for GuardedSeeds {
         self.seeds.is_one_each()
     }
 
+    fn own_name(&self) -> Option<String> {
+        self.seeds.own_name()
+    }
+
+    async fn not_terminated(&self, former: &[String]) -> Result<Vec<String>, String> {
+        self.seeds.not_terminated(former).await
+    }
+
     fn in_service(&self) -> Vec<String> {
         self.seeds.in_service()
     }
 
     async fn objection(&self, are_all_new: bool) -> Option<String> {
-        self.recovery.upgrade()?.objection(are_all_new && !self.is_group).await
+        // The instances of a group are all new each time that it grows from zero.
+        self.recovery.upgrade()?.objection(are_all_new && self.own_name().is_none()).await
     }
 }

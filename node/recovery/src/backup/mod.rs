@@ -14,11 +14,9 @@ pub mod scheduler;
 use std::{fmt, path::Path};
 
 use forebay_cluster::join;
-pub use forebay_server::files::HIDDEN_DIRECTORY;
 
-#[doc(hidden)]
-pub use crate::compat::backup::*;
-
+/// The directory in an export's root that holds the backups.
+pub const HIDDEN: &str = ".forebay";
 /// Secrets that backups omit. A restored cluster generates or is given new ones.
 pub const OMITTED_SECRETS: &[&str] = &[join::AUTHORITY_CERTIFICATE, join::AUTHORITY_KEY, join::JOIN_TOKEN];
 /// The environment variable with the recovery key, used if no file is given.

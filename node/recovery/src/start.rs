@@ -18,7 +18,10 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Recovery {
     /// Waits for the place of a claim without a timeout, and says so in `status`.
-    pub(crate) async fn settle(&self, status: &watch::Sender<String>) -> anyhow::Result<()> {
+    ///
+    /// # Errors
+    /// The data directory cannot be read or written.
+    pub async fn settle(&self, status: &watch::Sender<String>) -> anyhow::Result<()> {
         self.settle_claims(status).await.with_context(|| self.data.0.display().to_string())?;
         let membership = MembershipFiles::open(&self.data.0)?.membership(&self.name)?;
         if let Some(membership) = membership.filter(|_| self.key.is_some())

@@ -8,15 +8,11 @@ use std::{io, path::PathBuf, sync::Arc};
 use forebay_cache::CachedSource;
 
 use super::{
+    HIDDEN,
     folder::{Folder, Pieces, found},
     format::Header,
 };
 
-/// The name of [`super::HIDDEN_DIRECTORY`].
-pub(crate) const HIDDEN: &str = match std::str::from_utf8(super::HIDDEN_DIRECTORY) {
-    Ok(name) => name,
-    Err(_) => panic!("the name is ASCII"),
-};
 /// Backups retained per destination. The older ones are a fallback if a failing source truncates the latest.
 const RETAINED_BACKUPS: usize = 3;
 const PREFIX: &str = "plane-";

@@ -1,0 +1,54 @@
+//! Gives the recovery of a cluster the places that the node's configuration names, and connections to them.
+
+use std::{io, sync::Arc};
+
+use async_trait::async_trait;
+use forebay_recovery::{Environment, Place, backup::HIDDEN};
+use forebay_vfs::remote::RemoteSource;
+use parking_lot::Mutex;
+
+use crate::{
+    config::{Config, ExportConfig, SourceConfig},
+    source::network::RemoteSources,
+};
+
+/// The exports that are searched. Each costs a new node a few round trips.
+const EXPORTS_MAX: usize = 8;
+
+/// The configured exports that can have backups.
+#[derive(Debug)]
+pub(crate) struct BackupExports {
+    exports: Vec<ExportConfig>,
+    /// The sources of the running node, once it has started.
+    pub(crate) network: Mutex<Arc<RemoteSources>>,
+}
+
+impl BackupExports {
+    pub(crate) fn new(config: &Config, network: Arc<RemoteSources>) -> Arc<Self> {
+        let has_backups = |export: &&ExportConfig| {
+            config.backup.to_sources && export.options.backup && !export.options.read_only && !export.is_rule()
+        };
+        let exports = config.exports.iter().filter(has_backups).take(EXPORTS_MAX).cloned().collect();
+        Arc::new(Self { exports, network: Mutex::new(network) })
+    }
+
+    /// The places to search, in order.
+    pub(crate) fn places(&self, config: &Config) -> Vec<Place> {
+        let exports = self.exports.iter().map(|export| match &export.source {
+            SourceConfig::Local(path) => Place::directory(export.url.clone(), path.join(HIDDEN)),
+            SourceConfig::Nfs4(_) | SourceConfig::Nfs3(_) => Place::export(export.url.clone()),
+        });
+        let directory = config.backup.to.iter().map(|path| Place::directory(path.display().to_string(), path.clone()));
+        exports.chain(directory).collect()
+    }
+}
+
+#[async_trait]
+impl Environment for BackupExports {
+    async fn connect(&self, url: &str) -> io::Result<Arc<dyn RemoteSource>> {
+        let export = self.exports.iter().find(|export| export.url == url);
+        let export = export.ok_or_else(|| io::Error::other("it is no longer among this node's destinations"))?;
+        let network = self.network.lock().clone();
+        network.uncached_root(export).await.map_err(io::Error::other)
+    }
+}
