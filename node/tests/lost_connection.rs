@@ -37,14 +37,8 @@ async fn call_executes_once_despite_lost_connection() {
         socket2::SockRef::from(&lost).set_linger(Some(Duration::ZERO)).unwrap();
         drop(lost);
         let again = running.connection(0).await;
-        let last = loop {
-            let (status, mut replies) = again.compound(2, &ops).await.unwrap();
-            // NFS4ERR_DELAY means that the original call is still running.
-            if status != Status::Delay {
-                break replies.pop().unwrap();
-            }
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        };
+        // The original call may still be running.
+        let last = again.compound(2, &ops).await.unwrap().1.pop().unwrap();
         assert!(matches!(last, OpReply::Remove(Ok(_))), "call {number}: {last:?}");
         assert!(!lab.path(&file).exists());
     }

@@ -1,6 +1,6 @@
 //! SEQUENCE (RFC 8881 §2.10.6, §18.46): size limits, slots and replays.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use forebay_proto::{
     nfs4::{
@@ -21,6 +21,10 @@ use crate::{
 
 /// The size of a reply with only a SEQUENCE result. A smaller reply cache can hold nothing.
 const SMALLEST_REPLY: u32 = 24 + 12 + 8 + 36;
+/// How long a retransmission waits for its original. After NFS4ERR_DELAY from SEQUENCE, Linux pauses for 15 s and keeps the
+/// slot, which also holds up any recovery of its session.
+const ORIGINAL_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
 /// The properties of a call that are checked against the session's limits.
 #[derive(Clone, Copy, Debug)]
@@ -71,13 +75,14 @@ pub enum SequenceStart {
 /// Validates SEQUENCE and takes the slot. `digest` is a non-zero hash of what follows it.
 ///
 /// If the client is migrating, this waits for the outcome. Linux pauses for three seconds before it reconnects if it
-/// got no reply on a connection.
+/// got no reply on a connection. A retransmission waits for the end of the original call.
 pub async fn begin(
     server: &Server,
     args: &SequenceArgs,
     shape: CallShape,
     digest: u64,
 ) -> Result<SequenceStart, Status> {
+    let began = tokio::time::Instant::now();
     loop {
         if let Some(start) = begin_now(server, args, shape, digest, server.now()) {
             return start;
@@ -86,10 +91,14 @@ pub async fn begin(
         if client.has_left().await {
             return Err(Status::BadSession);
         }
+        if began.elapsed() > ORIGINAL_TIMEOUT {
+            return Err(Status::Delay);
+        }
+        tokio::time::sleep((began.elapsed() / 4).min(POLL_INTERVAL_MAX)).await;
     }
 }
 
-/// Like [`begin`], but returns `None` if the client is migrating.
+/// Like [`begin`], but returns `None` if it would wait.
 pub fn begin_now(
     server: &Server,
     args: &SequenceArgs,
@@ -105,6 +114,7 @@ pub fn begin_now(
     let client = session.client.clone();
     let start = match take_slot(session, args, shape, digest) {
         Ok(start) => start,
+        Err(Status::Delay) => return None,
         Err(status) => return Some(Err(status)),
     };
     client.renew(now);

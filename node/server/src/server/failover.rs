@@ -81,23 +81,14 @@ impl Server {
         if self.options.failover == Failover::Reclaim {
             return Ok(());
         }
-        if self.clients.lock().shared(client).is_some() {
-            return Ok(());
-        }
-        let record = self.plane.read(|state| {
-            let is_adoptable = |record: &&ClientRecord| state.is_vacant(record.home) || self.is_assigned_here(record);
-            let record = state.clients.client(client.0).filter(is_adoptable);
-            // A client with locks still to reclaim cannot be adopted.
-            record.filter(|_| state.locks.previous_clientid(client.0).is_none()).cloned()
-        });
-        let Some(record) = record else { return Ok(()) };
-        if !self.lifecycle.lock().begin_adoption(client) {
-            // Another call of this client is already adopting it.
-            while self.is_adopting(client) {
-                tokio::time::sleep(ADOPTION_POLL_INTERVAL).await;
+        let record = loop {
+            let Some(record) = self.adoptable(client) else { return Ok(()) };
+            if self.lifecycle.lock().begin_adoption(client) {
+                break record;
             }
-            return Ok(());
-        }
+            // Another call of this client is adopting it, and may fail.
+            tokio::time::sleep(ADOPTION_POLL_INTERVAL).await;
+        };
         let _guard = AdoptionGuard { server: self, client };
         if let Some(fencing) = self.fencing.get() {
             // The former home may be back before this client's first mutation.
@@ -110,6 +101,18 @@ impl Server {
             self.reclaim_done(&record.owner.0).await;
         }
         Ok(())
+    }
+
+    fn adoptable(&self, client: ClientId) -> Option<ClientRecord> {
+        if self.clients.lock().shared(client).is_some() {
+            return None;
+        }
+        self.plane.read(|state| {
+            let is_adoptable = |record: &&ClientRecord| state.is_vacant(record.home) || self.is_assigned_here(record);
+            let record = state.clients.client(client.0).filter(is_adoptable);
+            // A client with locks still to reclaim cannot be adopted.
+            record.filter(|_| state.locks.previous_clientid(client.0).is_none()).cloned()
+        })
     }
 
     async fn commit_adoption(&self, client: ClientId, record: &ClientRecord) -> Result<bool, MetadataError> {

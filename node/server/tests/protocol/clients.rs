@@ -241,6 +241,22 @@ async fn adoption_succeeds_if_client_was_already_migrated_here(through: Mode) {
     }
 }
 
+/// A client repeats CREATE_SESSION on a new connection, and the call on its old one fails or is dropped.
+#[apply(in_each_mode)]
+async fn adoption_that_has_waited_for_a_failed_one_succeeds(through: Mode) {
+    let running = Lab::default().mode(through).start().await;
+    let (server, client) = (&running.server, running.client("a").await.clientid);
+    assert!(server.migrate_client(client, Duration::from_secs(5)).await);
+    let (mut first, mut second) = (Box::pin(server.adopt(client)), Box::pin(server.adopt(client)));
+    // Each is polled once.
+    for adoption in [&mut first, &mut second] {
+        assert!(std::future::poll_fn(|cx| std::task::Poll::Ready(adoption.as_mut().poll(cx).is_pending())).await);
+    }
+    drop(first);
+    second.await.unwrap();
+    assert!(server.clients.lock().shared(client).is_some());
+}
+
 /// The metadata store has assigned a client to this node, but the reply was lost when the leader failed. The node must
 /// still serve the client.
 #[apply(in_each_mode)]

@@ -112,8 +112,8 @@ async fn different_request_with_same_sequence_id_is_false_retry(through: Mode) {
     assert_eq!(bytes(connection, 5, &one).await, reply, "the original reply is still cached");
 }
 
-/// Identical calls race over two connections. The first removes the file; the others get its cached reply, or
-/// NFS4ERR_DELAY while it is running.
+/// Identical calls race over two connections. The first removes the file; the others wait for it and get its
+/// cached reply. NFS4ERR_DELAY would stop Linux for 15 s.
 #[apply(in_each_mode_on_threads)]
 async fn concurrent_identical_calls_execute_once(through: Mode) {
     let lab = Lab::default().mode(through);
@@ -123,19 +123,11 @@ async fn concurrent_identical_calls_execute_once(through: Mode) {
     for round in 1..=60 {
         std::fs::write(lab.path("victim"), "").unwrap();
         let ops = call(&session, 4, round, true, at_then("data", [remove("victim")]));
-        let mut replies = futures_util::future::join_all(others.iter().map(|one| one.compound(2, &ops))).await;
-        let mut ran = 0;
-        for reply in replies.drain(..) {
-            match reply.unwrap() {
-                (Status::Ok, _) => ran += 1,
-                (status, replies) => {
-                    // A call that arrives during the execution stops at SEQUENCE.
-                    assert_eq!((status, replies.len()), (Status::Delay, 1), "round {round}");
-                }
-            }
+        // A second execution would return NFS4ERR_NOENT.
+        for reply in futures_util::future::join_all(others.iter().map(|one| one.compound(2, &ops))).await {
+            assert_eq!(reply.unwrap().0, Status::Ok, "round {round}");
         }
-        // A second execution would have returned NFS4ERR_NOENT.
-        assert!(ran >= 1 && !lab.path("victim").exists(), "round {round}");
+        assert!(!lab.path("victim").exists(), "round {round}");
         assert_eq!(status(&session.connection, &ops).await, Status::Ok, "the reply is cached");
     }
 }
