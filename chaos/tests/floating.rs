@@ -166,6 +166,7 @@ fn ec2_addresses_follow_a_spot_interruption_and_a_scale_in() -> Result<()> {
 
     // EC2 moves an address after its reply, so the next holder must have it before the former gives it up.
     let moving = cluster.addresses()?.addresses_of(2);
+    ensure!(!moving.is_empty());
     terminate(&mut cluster, 2)?;
     wait_for_ec2(&cluster)?;
     for address in moving {

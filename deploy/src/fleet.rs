@@ -56,7 +56,7 @@ pub trait Node: Send + Sync + 'static {
     fn serves(&self) -> bool;
     fn figures(&self) -> MetricSample;
 
-    /// On the leader, the seeds of the members that do not serve. The group replaces one that stays so.
+    /// On the leader, the records of the machines that do not serve. The group replaces one that stays so.
     fn broken_peers(&self) -> Vec<String> {
         Vec::new()
     }
@@ -83,6 +83,8 @@ type Peers = Option<(Instant, Result<Vec<String>, Failure>)>;
 pub struct Fleet {
     imds: Imds,
     machine: OnceLock<Machine>,
+    /// Set before `machine`.
+    account: OnceLock<String>,
     aws: OnceCell<Aws>,
     node: OnceLock<Arc<dyn Node>>,
     failing: FailingCalls,
@@ -110,6 +112,7 @@ impl Fleet {
         let fleet = Arc::new(Self {
             imds: Imds::new(endpoint),
             machine: OnceLock::new(),
+            account: OnceLock::new(),
             aws: OnceCell::new(),
             node: OnceLock::new(),
             failing: FailingCalls::default(),
@@ -356,7 +359,10 @@ impl Fleet {
                 life_cycle = machine.life_cycle,
                 "EC2 instance identified"
             );
-            // Only this task sets the value.
+            let mac = self.imds.fetch("mac").await?.unwrap_or_default();
+            let account = self.imds.fetch(&format!("network/interfaces/macs/{}/owner-id", mac.trim())).await?;
+            // Only this task sets these values.
+            let _ = self.account.set(account.unwrap_or_default().trim().to_owned());
             let _ = self.machine.set(machine);
         }
         Signals::read(&self.imds).await

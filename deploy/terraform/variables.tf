@@ -36,13 +36,13 @@ variable "subnet_ids" {
 }
 
 variable "aws_access" {
-  description = "How nodes reach the AWS APIs (Auto Scaling, Elastic Load Balancing, SSM, CloudWatch): \"route\" for the subnets' default route, or \"endpoints\" for interface endpoints in the VPC."
+  description = "How nodes reach the AWS APIs (Auto Scaling, EC2, Elastic Load Balancing, SSM, CloudWatch): \"route\" for the subnets' default route, or \"endpoints\" for interface endpoints in the VPC."
   type        = string
   default     = "route"
 
   validation {
     condition     = contains(["route", "endpoints"], var.aws_access)
-    error_message = "aws_access must be \"route\" (each subnet has a default route, to a NAT gateway for example) or \"endpoints\" (the VPC has interface endpoints for autoscaling, elasticloadbalancing, ssm and monitoring)."
+    error_message = "aws_access must be \"route\" (each subnet has a default route, to a NAT gateway for example) or \"endpoints\" (the VPC has interface endpoints for autoscaling, ec2, elasticloadbalancing, ssm and monitoring)."
   }
 }
 

@@ -43,18 +43,28 @@ pub(crate) enum Fault {
     ScaleToZero,
     /// A planted fault: three new nodes that know nothing of the cluster bootstrap another.
     SecondBootstrap,
+    /// A planted fault: the operator recovers on an isolated node while the others run.
+    WrongRecovery,
 }
 
 impl Fault {
+    pub(crate) fn is_planted(self) -> bool {
+        matches!(self, Self::SecondBootstrap | Self::WrongRecovery)
+    }
+
     /// Returns when the fault has ended.
     pub(crate) async fn inject(self, fleet: &Fleet, liveness: &Liveness, random: &mut Rng) {
+        fleet.group.iter().for_each(|group| group.put_in_service());
         let outage = || Outage::begin(fleet, liveness, format!("{self:?}"));
         match self {
             Self::PowerCut => outage().power_cut(random).await,
             Self::LoseQuorum => outage().lose_quorum(random).await,
+            // Only a claim keeps a majority of old voters from serving.
+            Self::OldNodesReturn if fleet.key.is_none() => outage().lose_quorum(random).await,
             Self::OldNodesReturn => outage().old_nodes_return(random).await,
             Self::ScaleToZero => outage().scale_to_zero(random).await,
             Self::SecondBootstrap => outage().second_bootstrap().await,
+            Self::WrongRecovery => outage().wrong_recovery().await,
             _ => self.inject_in_minority(fleet, liveness, random).await,
         }
     }

@@ -19,11 +19,21 @@ use crate::{
 
 const OPERATOR_DELAY: Duration = Duration::from_secs(1);
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Kind {
+    /// The seeds are fixed, and only an operator recovers the cluster.
+    Fixed,
+    /// An Auto Scaling group.
+    Group,
+    /// A group without backups, and so without claims.
+    GroupWithoutBackups,
+}
+
 pub(crate) struct Fleet {
     world: Arc<World>,
     pub(crate) machines: Vec<Arc<Machine>>,
-    /// `None`: the seeds are fixed, and only an operator recovers the cluster.
     pub(crate) group: Option<Arc<Group>>,
+    pub(crate) key: Option<RecoveryKey>,
 }
 
 impl std::ops::Deref for Fleet {
@@ -36,10 +46,12 @@ impl std::ops::Deref for Fleet {
 
 impl Fleet {
     /// In most fleets, the machines beyond the number of voters are Spot instances, which vote only if they must.
-    pub(crate) fn new(home: &Path, files: Files, trace: Arc<Trace>, mut random: Rng) -> Self {
-        let (on_demand, group) =
-            (if random.u8(..4) == 0 { MACHINES } else { VOTERS }, random.bool().then(Arc::default));
-        trace.log(format!("machines from {on_demand} on are Spot instances; in a group: {}", group.is_some()));
+    pub(crate) fn new(home: &Path, files: Files, trace: Arc<Trace>, kind: Option<Kind>, mut random: Rng) -> Self {
+        let on_demand = if random.u8(..4) == 0 { MACHINES } else { VOTERS };
+        let kind = kind.unwrap_or([Kind::Fixed, Kind::Group, Kind::GroupWithoutBackups][random.usize(..3)]);
+        trace.log(format!("{kind:?}; machines from {on_demand} on are Spot instances"));
+        let key =
+            RecoveryKey::new("a recovery key for the simulation").ok().filter(|_| kind != Kind::GroupWithoutBackups);
         let network = Arc::new(Network::new(trace.clone(), random.fork()));
         let world = Arc::new(World { network, trace, serving: watch::Sender::default(), files });
         let machine = |number: usize| {
@@ -47,7 +59,12 @@ impl Fleet {
             let (may_vote, world) = (number < on_demand, world.clone());
             Arc::new(Machine { number, may_vote, drive, world, process: Mutex::default() })
         };
-        Self { machines: (0..MACHINES).map(machine).collect(), world, group }
+        Self {
+            machines: (0..MACHINES).map(machine).collect(),
+            world,
+            group: (kind != Kind::Fixed).then(Arc::default),
+            key,
+        }
     }
 
     pub(crate) fn serving(&self) -> watch::Receiver<Serving> {
@@ -63,8 +80,7 @@ impl Fleet {
 
     pub(crate) fn start(&self, machine: usize) {
         let seeds = self.group.as_ref().map_or_else(|| group::only(&(0..MACHINES).collect()), |it| it.launch(machine));
-        let key = RecoveryKey::new("a recovery key for the simulation").expect("it is long enough");
-        tokio::spawn(self.machines[machine].clone().supervise(seeds, Some(key)));
+        tokio::spawn(self.machines[machine].clone().supervise(seeds, self.key.clone()));
     }
 
     /// Starts nodes that have no evidence of the cluster: no recovery key, and only each other as seeds.

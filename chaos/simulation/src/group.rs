@@ -12,8 +12,16 @@ const API_LATENCY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 pub(crate) struct Group {
-    /// For each machine, how many of its instances are terminated, and whether the next one is launched.
-    slots: Mutex<[(u16, bool); MACHINES]>,
+    slots: Mutex<[Slot; MACHINES]>,
+}
+
+/// The instances of one machine.
+#[derive(Clone, Copy, Debug, Default)]
+struct Slot {
+    terminated: u16,
+    /// These two describe the next instance.
+    is_launched: bool,
+    is_in_service: bool,
 }
 
 fn name(machine: usize, instance: u16) -> String {
@@ -24,19 +32,23 @@ impl Group {
     /// Returns the seeds of the machine's instance.
     pub(crate) fn launch(self: &Arc<Self>, machine: usize) -> Arc<dyn Seeds> {
         let slot = &mut self.slots.lock()[machine];
-        slot.1 = true;
-        Arc::new(Instance { group: self.clone(), name: name(machine, slot.0) })
+        slot.is_launched = true;
+        Arc::new(Instance { group: self.clone(), name: name(machine, slot.terminated) })
     }
 
     pub(crate) fn terminate(&self, machine: usize) {
         let slot = &mut self.slots.lock()[machine];
-        *slot = (slot.0 + 1, false);
+        *slot = Slot { terminated: slot.terminated + 1, ..Slot::default() };
     }
 
-    async fn list(&self) -> Vec<String> {
-        tokio::time::sleep(API_LATENCY).await;
-        let slots = *self.slots.lock();
-        (0..MACHINES).filter(|machine| slots[*machine].1).map(|machine| name(machine, slots[machine].0)).collect()
+    /// All nodes serve, and have completed their launch hooks.
+    pub(crate) fn put_in_service(&self) {
+        self.slots.lock().iter_mut().for_each(|slot| slot.is_in_service = true);
+    }
+
+    fn list(&self, is_wanted: impl Fn(&Slot) -> bool) -> Vec<String> {
+        let slots = self.slots.lock().into_iter().enumerate();
+        slots.filter(|(_, slot)| is_wanted(slot)).map(|(machine, slot)| name(machine, slot.terminated)).collect()
     }
 }
 
@@ -49,7 +61,12 @@ struct Instance {
 #[async_trait]
 impl Seeds for Instance {
     async fn names(&self) -> Result<Vec<String>, String> {
-        Ok(self.group.list().await)
+        tokio::time::sleep(API_LATENCY).await;
+        Ok(self.group.list(|slot| slot.is_launched))
+    }
+
+    fn in_service(&self) -> Vec<String> {
+        self.group.list(|slot| slot.is_in_service)
     }
 
     fn own_name(&self) -> Option<String> {

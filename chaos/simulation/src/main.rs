@@ -36,7 +36,7 @@ use tokio::task::JoinSet;
 use crate::{
     client::Client,
     faults::Fault,
-    fleet::Fleet,
+    fleet::{Fleet, Kind},
     history::{History, Violation},
     liveness::Liveness,
     network::MACHINES,
@@ -53,9 +53,12 @@ struct Options {
     /// Determines the whole run.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// The kinds of fault to choose from [default: all but second-bootstrap]
+    /// The kinds of fault to choose from [default: all but the planted ones]
     #[arg(long, value_delimiter = ',')]
     faults: Vec<Fault>,
+    /// How the nodes find each other [default: the seed decides]
+    #[arg(long)]
+    fleet: Option<Kind>,
     /// How many faults to inject, one after the other.
     #[arg(long, default_value_t = 6)]
     rounds: u32,
@@ -96,14 +99,13 @@ async fn run(options: &Options, home: &Path) -> (Result<(), Violation>, String, 
     let (mut random, trace) = (Rng::with_seed(options.seed), Trace::start(options.trace));
     let (history, liveness) = (Arc::new(History::new(trace.clone())), Arc::new(Liveness::new(CLIENTS)));
     let files = source::create(&history);
-    let fleet = Fleet::new(home, files.clone(), trace.clone(), random.fork());
+    let fleet = Fleet::new(home, files.clone(), trace.clone(), options.fleet, random.fork());
     let mut tasks = JoinSet::new();
     tasks.spawn(source::publish(files.clone(), history.clone(), random.fork()));
     for number in 0..CLIENTS {
         tasks.spawn(Client::new(number, fleet.serving(), history.clone(), liveness.clone(), random.fork()).run());
     }
-    let tolerated: Vec<_> =
-        Fault::value_variants().iter().copied().filter(|it| *it != Fault::SecondBootstrap).collect();
+    let tolerated: Vec<_> = Fault::value_variants().iter().copied().filter(|it| !it.is_planted()).collect();
     let kinds = if options.faults.is_empty() { &tolerated } else { &options.faults };
     let schedule = async {
         (0..MACHINES).for_each(|machine| fleet.start(machine));
@@ -115,9 +117,10 @@ async fn run(options: &Options, home: &Path) -> (Result<(), Violation>, String, 
         }
         Ok(())
     };
+    let mut groups = Vec::new();
     let progress = tokio::select! {
         biased;
-        split = succession::until_broken(fleet.serving()) => Err(split),
+        split = succession::until_broken(fleet.serving(), &mut groups) => Err(split),
         stall = liveness.until_broken() => Err(stall),
         result = schedule => result,
     };
@@ -126,5 +129,5 @@ async fn run(options: &Options, home: &Path) -> (Result<(), Violation>, String, 
     source::read_back(&files, &history);
     let panic = HAS_PANICKED.load(Ordering::Relaxed).then(|| Violation::new("no panic", "see standard error"));
     let result = panic.map_or(Ok(()), Err).and(progress).and(history.check());
-    (result, format!("trace {:016x}, {coverage}", trace.digest()), trace.now())
+    (result, format!("trace {:016x}, {coverage}, {} Raft groups", trace.digest(), groups.len()), trace.now())
 }

@@ -46,6 +46,10 @@ impl<'a> Outage<'a> {
         let voters: Vec<usize> = victims.iter().filter(is_voter).take(2).copied().collect();
         let share = random.u8(..=4);
         victims.retain(|machine| voters.contains(machine) || random.u8(..4) < share);
+        if self.0.key.is_none() && victims.len() == MACHINES {
+            // Without backups, a replica must survive.
+            victims.pop();
+        }
         for machine in &victims {
             self.0.machines[*machine].end();
             pause(random, 200).await;
@@ -102,9 +106,15 @@ impl<'a> Outage<'a> {
     pub(crate) async fn scale_to_zero(self, random: &mut Rng) {
         let (machines, share) = (shuffled(random), random.u8(..=4));
         drain(self.0, &machines, random).await;
+        let share = if self.0.key.is_some() { share } else { 0 };
         machines.iter().filter(|_| random.u8(..4) < share).for_each(|machine| self.0.terminate(*machine));
         pause(random, 3_000).await;
         self.start_in_halves(&shuffled(random), random).await;
+    }
+
+    pub(crate) async fn wrong_recovery(self) {
+        self.0.network.split(&[0]);
+        self.0.recover().await;
     }
 
     pub(crate) async fn second_bootstrap(self) {

@@ -8,9 +8,9 @@ use crate::{history::Violation, process::Serving};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(crate) async fn until_broken(serving: watch::Receiver<Serving>) -> Violation {
-    // The CA of each group, and when one of its leases was first seen.
-    let (mut id, mut groups) = (None, Vec::<(Vec<u8>, Instant)>::new());
+/// `groups` gets the CA of each group, and when one of its leases was first seen.
+pub(crate) async fn until_broken(serving: watch::Receiver<Serving>, groups: &mut Vec<(Vec<u8>, Instant)>) -> Violation {
+    let mut id = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         for node in serving.borrow().iter().flatten() {

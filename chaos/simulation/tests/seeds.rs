@@ -7,10 +7,13 @@ const ALL: &str = "kill,replace,drain,drain-several,isolate,one-way,partial,stal
 
 /// Returns the summary, and the violation if there is one.
 fn simulate(seed: u64, faults: &str, rounds: u32) -> (String, Option<String>) {
-    let arguments = [format!("--seed={seed}"), format!("--faults={faults}"), format!("--rounds={rounds}")];
-    let output = Command::new(env!("CARGO_BIN_EXE_forebay-simulation")).args(&arguments).output().expect("it is built");
+    let arguments = format!("--seed={seed} --rounds={rounds} --faults={faults}");
+    let output = Command::new(env!("CARGO_BIN_EXE_forebay-simulation"))
+        .args(arguments.split(' '))
+        .output()
+        .expect("it is built");
     let text = String::from_utf8_lossy(&output.stdout);
-    println!("forebay-simulation {}\n{text}{}", arguments.join(" "), String::from_utf8_lossy(&output.stderr));
+    println!("forebay-simulation {arguments}\n{text}{}", String::from_utf8_lossy(&output.stderr));
     let violation = text.lines().find_map(|line| line.strip_prefix("broken: ")).map(str::to_owned);
     assert_eq!(output.status.code(), Some(violation.is_some().into()));
     (text.lines().next().unwrap_or_default().to_owned(), violation)
@@ -64,11 +67,21 @@ fn hung_data_directory_stalls_no_client_that_can_move() {
 
 #[test]
 fn cluster_continues_as_one_after_it_has_lost_its_quorum() {
-    survive(0..2, "lose-quorum,old-nodes-return,scale-to-zero", 3);
+    let cases =
+        ["lose-quorum --fleet=group", "lose-quorum --fleet=group-without-backups", "old-nodes-return --fleet=fixed"];
+    for (seed, faults) in (0..).zip(cases) {
+        let (summary, violation) = simulate(seed, faults, 2);
+        assert!(violation.is_none() && summary.ends_with(", 3 Raft groups"));
+    }
+    survive(0..1, "scale-to-zero --fleet=group", 2);
 }
 
 #[test]
-fn planted_second_bootstrap_is_caught() {
-    let violation = simulate(1, "second-bootstrap", 1).1.unwrap();
-    assert!(violation.starts_with("one cluster: "), "{violation}");
+fn planted_second_clusters_are_caught() {
+    for (fault, expected) in
+        [("second-bootstrap", "another cluster ID"), ("wrong-recovery", "that another has replaced")]
+    {
+        let violation = simulate(1, fault, 1).1.unwrap();
+        assert!(violation.starts_with("one cluster: ") && violation.ends_with(expected), "{violation}");
+    }
 }

@@ -140,6 +140,7 @@ impl Group {
             ("local-ipv4", instance.address.to_string()),
             ("mac", instance.mac.clone()),
             (&format!("network/interfaces/macs/{}/interface-id", instance.mac), instance.interface.clone()),
+            (&format!("network/interfaces/macs/{}/owner-id", instance.mac), "123456789012".to_owned()),
             ("local-hostname", self.hostname(instance)),
             ("placement/region", region.clone()),
             ("placement/availability-zone", format!("{region}{}", ['a', 'b', 'c'][number % 3])),

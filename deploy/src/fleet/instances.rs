@@ -38,15 +38,27 @@ impl Broken {
     }
 }
 
-/// The instance of this region that a seed (`HOST:PORT`) names.
-fn instance_of<'a>(seed: &'a str, region: &str) -> Option<&'a str> {
-    let (host, (instance, _)) = (seed.rsplit_once(':')?.0, seed.split_once('.')?);
+/// The instance that a record (`ACCOUNT/HOST:PORT`) names, if it is of this account and region. EC2 would not show another.
+fn instance_of<'a>(record: &'a str, account: &str, region: &str) -> Option<&'a str> {
+    let (host, _) = record.strip_prefix(account)?.strip_prefix('/')?.rsplit_once(':')?;
+    let (instance, _) = host.split_once('.')?;
     (peers::name(instance, region) == host).then_some(instance)
 }
 
 impl Fleet {
-    /// The seeds of the group's instances and those in `former`, without the instances that EC2 reports as terminated.
-    /// The group is listed after that report, and nothing is cached.
+    /// This instance's seed (`HOST:PORT`), and the record by which other nodes can ask AWS about it.
+    pub fn own_names(&self, port: u16) -> Option<(String, String)> {
+        let seed =
+            self.machine().map(|machine| format!("{}:{port}", peers::name(&machine.instance, &machine.region)))?;
+        Some((seed.clone(), format!("{}/{seed}", self.account.get()?)))
+    }
+
+    fn instance_of<'a>(&self, record: &'a str) -> Option<&'a str> {
+        instance_of(record, self.account.get()?, &self.machine()?.region)
+    }
+
+    /// The seeds of the group's instances and of the records in `former`, without the instances that EC2 reports as
+    /// terminated. The group is listed after that report, and nothing is cached.
     ///
     /// # Errors
     /// Fails if the instance is not listed in a group, or AWS cannot be queried.
@@ -59,7 +71,7 @@ impl Fleet {
         let listed: BTreeSet<String> = list().await?;
         let terminated = in_states(&listed, &["terminated"]).await?;
         // EC2 forgets a terminated instance after an hour. It may not know a new one yet either, but the group lists that.
-        let known = former.iter().filter_map(|seed| instance_of(seed, &machine.region)).map(str::to_owned);
+        let known = former.iter().filter_map(|record| self.instance_of(record)).map(str::to_owned);
         let known = known.filter(|id| !terminated.contains(id)).chain([machine.instance.clone()]).collect();
         let alive = in_states(&known, NOT_TERMINATED).await?;
         let listed: BTreeSet<String> = list().await?;
@@ -70,7 +82,8 @@ impl Fleet {
             });
         }
         let seed = |id: &String| format!("{}:{port}", peers::name(id, &machine.region));
-        let foreign = former.iter().filter(|seed| instance_of(seed, &machine.region).is_none()).cloned();
+        let foreign = former.iter().filter(|record| self.instance_of(record).is_none());
+        let foreign = foreign.map(|record| record.split_once('/').map_or(&**record, |(_, seed)| seed).to_owned());
         Ok((&(&listed - &terminated) | &alive).iter().map(seed).chain(foreign).collect())
     }
 
@@ -91,11 +104,11 @@ impl Fleet {
         }
     }
 
-    async fn report_one(&self, seeds: &[String]) -> Result<(), Failure> {
-        let (aws, machine) = self.aws().await?;
+    async fn report_one(&self, records: &[String]) -> Result<(), Failure> {
+        let (aws, _) = self.aws().await?;
         let in_service = aws.settled_instances(&self.group_name().await?).await;
         let in_service = self.failing.record("DescribeAutoScalingGroups", in_service)?;
-        let mut instances = seeds.iter().filter_map(|seed| instance_of(seed, &machine.region));
+        let mut instances = records.iter().filter_map(|record| self.instance_of(record));
         let Some(instance) = instances.find(|id| in_service.iter().any(|other| other == id)) else { return Ok(()) };
         self.failing.record("SetInstanceHealth", aws.set_unhealthy(instance).await)?;
         tracing::warn!(instance, "the node has not served for five minutes; its Auto Scaling group will replace it");
@@ -118,9 +131,10 @@ mod tests {
     }
 
     #[test]
-    fn only_names_of_this_region_are_instances() {
-        assert_eq!(instance_of("i-1.eu-west-1.compute.internal:2051", "eu-west-1"), Some("i-1"));
-        assert_eq!(instance_of("i-1.eu-west-2.compute.internal:2051", "eu-west-1"), None);
-        assert_eq!(instance_of("10.0.0.1:2051", "eu-west-1"), None);
+    fn only_records_of_this_account_and_region_are_instances() {
+        let of = |record| instance_of(record, "12", "eu-west-1");
+        assert_eq!(of("12/i-1.eu-west-1.compute.internal:2051"), Some("i-1"));
+        assert_eq!(of("123/i-1.eu-west-1.compute.internal:2051"), None);
+        assert_eq!(of("12/i-1.eu-west-2.compute.internal:2051"), None);
     }
 }

@@ -12,7 +12,7 @@ pub(super) const MACHINE: &[u8] = b"machine/";
 /// Enough for any host name with a port.
 const NAME_MAX: usize = 300;
 
-/// Each member's name among the seeds of its Auto Scaling group, or `None` if it is in no group.
+/// Each member's instance in its Auto Scaling group, or `None` if it is in no group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Machines(pub(super) BTreeMap<NodeId, Option<String>>);
 

@@ -268,7 +268,9 @@ impl ControlListener {
         let incoming = stream::unfold(incoming, async |mut incoming| Some((incoming.recv().await?, incoming)));
         let stop = self.stop.clone();
         self.tasks.lock().spawn(async move {
-            let server = permanent("the control server", router.serve_with_incoming(incoming));
+            // Only a server with a shutdown signal ends its connections when it is dropped.
+            let server = router.serve_with_incoming_shutdown(incoming, std::future::pending());
+            let server = permanent("the control server", server);
             tokio::select! {
                 result = server => if let Err(error) = result {
                     tracing::warn!(%error, "control server failed");

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, bail, ensure};
 use forebay_cluster::join::{Answer, Census, Sighting};
+use forebay_meta::state::NodeId;
 
 use super::{Recovery, places::Survey};
 
@@ -27,7 +28,7 @@ impl Recovery {
 
         let origin = self.newest_state(survey).await?;
         ensure!(!origin.machines.is_empty(), "the cluster's upgrade is not finalised");
-        let name = |(node, name): (&forebay_meta::state::NodeId, &Option<String>)| {
+        let name = |(node, name): (&NodeId, &Option<String>)| {
             name.clone().with_context(|| format!("node {} is not an instance of the group", node.0))
         };
         let former = origin.machines.iter().map(name).collect::<anyhow::Result<Vec<_>>>()?;
@@ -35,9 +36,14 @@ impl Recovery {
         let collect = async || (census.me(), census.ask(&running).await);
         let (me, others) = collect().await;
         if let Some((name, _)) = others.iter().find(|(_, answer)| **answer == Answer::Unknown) {
-            bail!("{name} does not answer, and AWS does not report it as terminated");
+            bail!("{name} does not answer, and AWS does not report it as terminated; terminate it if it is broken");
         }
         self::turn(&me, &others)?;
+        if let Some(voter) =
+            sighting(&me).and_then(|me| me.voters.iter().find(|id| !origin.machines.contains_key(&NodeId(**id))))
+        {
+            bail!("the instance of node {voter} is not known");
+        }
 
         // Of two nodes that get this far, the later one sees that the other has. Equal answers form a snapshot.
         let recovering = Recovering::begin(census);

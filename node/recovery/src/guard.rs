@@ -76,6 +76,10 @@ impl Seeds for GuardedSeeds {
         self.seeds.own_name()
     }
 
+    fn own_record(&self) -> Option<String> {
+        self.seeds.own_record()
+    }
+
     async fn not_terminated(&self, former: &[String]) -> Result<Vec<String>, String> {
         self.seeds.not_terminated(former).await
     }

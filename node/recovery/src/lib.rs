@@ -18,7 +18,7 @@ mod watch;
 
 use std::{
     path::PathBuf,
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::{Duration, Instant},
 };
 
@@ -76,6 +76,8 @@ pub struct Recovery {
     /// When and why the last attempt to restore a final backup failed.
     failure: Mutex<Option<(Instant, String)>>,
     obstacle: Mutex<Option<String>>,
+    /// What the node is waiting for while it starts.
+    status: OnceLock<tokio::sync::watch::Sender<String>>,
 }
 
 impl Recovery {
@@ -99,6 +101,7 @@ impl Recovery {
             objection: Mutex::default(),
             failure: Mutex::default(),
             obstacle: Mutex::default(),
+            status: OnceLock::new(),
         })
     }
 

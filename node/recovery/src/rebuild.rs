@@ -112,7 +112,8 @@ impl Recovery {
             let facts = forebay_meta::backup::facts_of(|| decryptor.next_chunk().map_err(io::Error::other))?;
             Ok(Origin::new(Content::Backup(copy), cluster, &facts, description))
         };
-        self.blocking(read).await
+        let origin = self.blocking(read).await.inspect_err(|_| drop(data_dir::remove(&scratch)));
+        origin.with_context(|| format!("cannot read {name} at {} (remove it to use an older state)", survey.place))
     }
 
     /// Makes a backup of the replica, with a key of its own because the node may have none.
@@ -120,7 +121,7 @@ impl Recovery {
         data_dir::create(&self.data.scratch())?;
         let copy = Copy(self.data.scratch().join("replica"), RecoveryKey::new(&uuid::Uuid::new_v4().to_string())?);
         let producer = BackupProducer::new(replica.clone(), copy.1.clone(), self.name.clone());
-        let (mut pieces, mut file) = (producer.backup(0).await.map_err(anyhow::Error::msg)?, File::create(&copy.0)?);
+        let (mut pieces, mut file) = (producer.local_copy().await.map_err(anyhow::Error::msg)?, File::create(&copy.0)?);
         while let Some(piece) = pieces.recv().await {
             file.write_all(&piece.map_err(anyhow::Error::msg)?)?;
         }

@@ -22,7 +22,9 @@ impl Recovery {
     /// # Errors
     /// The data directory cannot be read or written.
     pub async fn settle(&self, status: &watch::Sender<String>) -> anyhow::Result<()> {
-        self.settle_claims(status).await.with_context(|| self.data.0.display().to_string())?;
+        self.settle_claims(self.status.get_or_init(|| status.clone()))
+            .await
+            .with_context(|| self.data.0.display().to_string())?;
         let membership = MembershipFiles::open(&self.data.0)?.membership(&self.name)?;
         if let Some(membership) = membership.filter(|_| self.key.is_some())
             && matches!(tokio::time::timeout(CHECK_TIMEOUT, self.is_superseded(&membership)).await, Ok(Ok(true)))

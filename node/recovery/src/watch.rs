@@ -14,7 +14,13 @@ const LOOK_INTERVALS: (Duration, Duration) = (Duration::from_secs(3), Duration::
 const RESTORE_AFTER: Duration = Duration::from_secs(20);
 /// A member takes no census before an election could have ended.
 const CENSUS_AFTER: Duration = Duration::from_secs(3);
+/// The pause after a census is the time without a quorum divided by this, to limit the calls to AWS in a long outage.
+const CENSUS_BACKOFF: u32 = 8;
 const RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// The number of censuses since the quorum was lost, and when the last one ended.
+#[derive(Default)]
+struct Attempts(usize, Option<Instant>);
 
 impl Recovery {
     /// Runs from before the node joins until it stops. Returns if it must restart.
@@ -24,7 +30,7 @@ impl Recovery {
             return Restart("a recovery has begun".into());
         }
         let mut requests = self.requests.lock().await;
-        let (mut quorum_at, mut looked_at, mut attempts) = (Instant::now(), None::<Instant>, 0);
+        let (mut quorum_at, mut looked_at, mut attempts) = (Instant::now(), None::<Instant>, Attempts::default());
         loop {
             if let Ok(Some(request)) = tokio::time::timeout(INTERVAL, requests.recv()).await
                 && let Some(restart) = self.answer(request).await
@@ -34,7 +40,7 @@ impl Recovery {
             let search = self.search();
             let has_quorum = search.is_some_and(|search| search.me().has_quorum);
             if has_quorum {
-                (quorum_at, attempts, *self.obstacle.lock()) = (Instant::now(), 0, None);
+                (quorum_at, attempts, *self.obstacle.lock()) = (Instant::now(), Attempts::default(), None);
             }
             if let Some(successor) = search.and_then(|search| search.successor()) {
                 return self.give_way(successor).await;
@@ -47,16 +53,18 @@ impl Recovery {
             if !is_needed || looked_at.is_some_and(|at| at.elapsed() < interval) {
                 continue;
             }
-            match self.survey().await {
+            let survey = self.survey().await;
+            looked_at = Some(Instant::now());
+            match survey {
                 Ok(survey) => {
-                    looked_at = Some(Instant::now());
                     let may_restore = self.key.is_some() && (search.is_none() || quorum_at.elapsed() > RESTORE_AFTER);
                     if let Some(survey) = &survey
                         && let Some(restart) = self.act_on(survey, may_restore).await
                     {
                         return restart;
                     }
-                    if let Some(census) = census
+                    let pause = (quorum_at.elapsed() / CENSUS_BACKOFF).min(RETRY_DELAY);
+                    if let Some(census) = census.filter(|_| attempts.1.is_none_or(|at| at.elapsed() > pause))
                         && let Some(restart) = self.take_census(census, survey.as_ref(), &mut attempts).await
                     {
                         return restart;
@@ -71,13 +79,13 @@ impl Recovery {
         }
     }
 
-    async fn take_census(&self, census: &Census, survey: Option<&Survey>, attempts: &mut usize) -> Option<Restart> {
+    async fn take_census(&self, census: &Census, survey: Option<&Survey>, attempts: &mut Attempts) -> Option<Restart> {
         let has_state = survey.map_or(self.search().is_some(), |survey| !survey.is_final());
         if !has_state || self.search().is_some_and(|search| search.successor().is_some()) {
             return None;
         }
-        *attempts += 1;
-        let recovered = Box::pin(self.recover_by_census(census, survey, *attempts)).await;
+        let recovered = Box::pin(self.recover_by_census(census, survey, attempts.0 + 1)).await;
+        *attempts = Attempts(attempts.0 + 1, Some(Instant::now()));
         recovered.map_err(|obstacle| self.set_obstacle(format!("{obstacle:#}"))).ok()?;
         Some(Restart("the cluster is recovered, and must now be claimed".into()))
     }
@@ -85,6 +93,10 @@ impl Recovery {
     fn set_obstacle(&self, obstacle: String) {
         if self.obstacle.lock().replace(obstacle.clone()).as_ref() != Some(&obstacle) {
             tracing::info!("not recovering the cluster: {obstacle}");
+            if let Some(status) = self.status.get().filter(|_| self.search().is_some()) {
+                status
+                    .send_replace(format!("waiting for a quorum; this node does not recover the cluster: {obstacle}"));
+            }
         }
     }
 

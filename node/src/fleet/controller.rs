@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use forebay_cluster::{join::Seeds, membership::Cluster, options::ClusterConfig};
 use forebay_deploy::{MetricSample, Node, Publisher};
-use forebay_meta::state::{NodeState, Nodes};
+use forebay_meta::state::{NodeId, NodeState, Nodes};
 
 use super::{FailingCallStatus, FleetStatus, MonitoredNode};
 
@@ -132,8 +132,11 @@ impl Seeds for GroupSeeds {
     }
 
     fn own_name(&self) -> Option<String> {
-        let machine = self.controller.machine()?;
-        Some(format!("{}:{}", forebay_deploy::peers::name(&machine.instance, &machine.region), self.port))
+        Some(self.controller.own_names(self.port)?.0)
+    }
+
+    fn own_record(&self) -> Option<String> {
+        Some(self.controller.own_names(self.port)?.1)
     }
 
     async fn not_terminated(&self, former: &[String]) -> Result<Vec<String>, String> {
@@ -154,8 +157,10 @@ fn sent_by_interface(table: &str) -> u64 {
 }
 
 /// The machines on which no member serves or drains. One that has joined again with an empty disk has two members.
-fn broken_machines(nodes: &Nodes) -> Vec<String> {
-    let works = |id| nodes.node(id).is_some_and(|it| matches!(it.state, NodeState::Serving | NodeState::Draining));
+fn broken_machines(nodes: &Nodes, is_spared: impl Fn(NodeId) -> bool) -> Vec<String> {
+    let works = |id| {
+        is_spared(id) || nodes.node(id).is_some_and(|it| matches!(it.state, NodeState::Serving | NodeState::Draining))
+    };
     let machines = |working: bool| -> BTreeSet<&String> {
         nodes.machines().iter().filter(|(id, _)| works(**id) == working).filter_map(|(_, name)| name.as_ref()).collect()
     };
@@ -169,7 +174,11 @@ impl Node for MonitoredNode {
 
     fn broken_peers(&self) -> Vec<String> {
         let is_leader = |cluster: &&Arc<Cluster>| self.serves() && cluster.plane.group().status().leads;
-        let broken = |cluster: &Arc<Cluster>| cluster.plane.read(|state| broken_machines(&state.nodes));
+        let broken = |cluster: &Arc<Cluster>| {
+            // Several nodes in quarantine suggest a fault of the network, which a replacement would have too.
+            let spared = Some(cluster.quarantined()).filter(|nodes| nodes.len() > 1).unwrap_or_default();
+            cluster.plane.read(|state| broken_machines(&state.nodes, |node| spared.contains_key(&node)))
+        };
         self.cluster.as_ref().filter(is_leader).map(broken).unwrap_or_default()
     }
 

@@ -267,13 +267,18 @@ impl Holder {
         }
     }
 
-    /// Takes the address back if a late request of a former target has moved it. The address stays after a failure,
-    /// because the metadata may only be out of date.
+    /// Takes the address back if a former target has moved it, in a move that was abandoned or with a late request. The
+    /// address stays after a failure, because the metadata may only be out of date.
     async fn verify_on_ec2(&self) -> Infallible {
+        let is_target = || self.context.assignment(self.address).is_some_and(|it| it.target == self.context.node.me);
         loop {
-            sleep(EC2_CHECK_INTERVAL).await;
+            let (due, mut was_given_away) = (Instant::now() + EC2_CHECK_INTERVAL, false);
+            while !is_target() || !was_given_away && Instant::now() < due {
+                was_given_away |= !is_target();
+                sleep(TICK).await;
+            }
             if let Some(fleet) = self.context.ec2()
-                && fleet.has_address(self.address).await == Some(false)
+                && (was_given_away || fleet.has_address(self.address).await == Some(false))
                 && self.context.is_entitled(self.address)
                 && let Err(failure) = self.assign_on_ec2(fleet).await
             {

@@ -19,7 +19,12 @@ pub trait Seeds: std::fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// The group's instances and those in `former`, without those whose termination is confirmed. The list is not cached,
+    /// What the metadata store records as this node's machine, for [`Seeds::not_terminated`].
+    fn own_record(&self) -> Option<String> {
+        self.own_name()
+    }
+
+    /// The names of the group's instances and of those in `former`, without those whose termination is confirmed. The list is not cached,
     /// and is newer than the confirmations.
     async fn not_terminated(&self, _former: &[String]) -> Result<Vec<String>, String> {
         Err("the seeds are not an Auto Scaling group".into())

@@ -147,7 +147,7 @@ impl Cluster {
         }
         let is_first = metadata.read(|state| state.nodes.node(me).is_none_or(|node| node.epoch == 0));
         propose(&metadata, Command::Join { node: me, description: description.clone() }).await;
-        let machine = seeds.own_name();
+        let machine = seeds.own_record();
         record_machine(&metadata, me, &machine).await;
         let Reply::Epoch(epoch) = propose(&metadata, Command::StartEpoch { node: me }).await else {
             anyhow::bail!("the cluster has run out of boot epochs");

@@ -12,6 +12,7 @@ use std::{
 };
 
 use forebay_cache::CachedSource;
+use forebay_cluster::join::{AUTHORITY_CERTIFICATE, AUTHORITY_KEY};
 use forebay_meta::{MetadataStore, backup::BackupMark};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -53,13 +54,18 @@ impl BackupProducer {
     /// # Errors
     /// The metadata store cannot be read, or encryption failed.
     pub async fn backup(&self, created_ms: u64) -> Result<Pieces, String> {
-        self.backup_with(&self.header(created_ms)?).await
+        self.backup_with(&self.header(created_ms)?, OMITTED_SECRETS).await
+    }
+
+    /// As [`BackupProducer::backup`], for this node's own recovery, which must not undo a rotation of the join token.
+    pub(crate) async fn local_copy(&self) -> Result<Pieces, String> {
+        self.backup_with(&self.header(0)?, &[AUTHORITY_CERTIFICATE, AUTHORITY_KEY]).await
     }
 
     /// Writes a backup of the current state. Returns its header and its size in bytes.
     pub(crate) async fn write_to(&self, folder: &Folder) -> io::Result<(Header, u64)> {
         let header = self.header(destination::next_time(folder, wall_ms()).await?).map_err(io::Error::other)?;
-        let pieces = self.backup_with(&header).await.map_err(io::Error::other)?;
+        let pieces = self.backup_with(&header, OMITTED_SECRETS).await.map_err(io::Error::other)?;
         destination::store(folder, &header, pieces).await.map(|bytes| (header, bytes))
     }
 
@@ -70,9 +76,9 @@ impl BackupProducer {
         Ok(Header { cluster, name: self.name.clone(), made_ms: created_ms })
     }
 
-    async fn backup_with(&self, header: &Header) -> Result<Pieces, String> {
+    async fn backup_with(&self, header: &Header, omitted: &'static [&'static str]) -> Result<Pieces, String> {
         let (mut encryptor, preamble) = Encryptor::start(&self.key, header).map_err(|error| error.to_string())?;
-        let mut chunks = self.metadata.backup(OMITTED_SECRETS).await.map_err(|error| error.to_string())?;
+        let mut chunks = self.metadata.backup(omitted).await.map_err(|error| error.to_string())?;
         let (sender, receiver) = mpsc::channel(BUFFERED_PIECES);
         tokio::spawn(async move {
             let mut piece = Ok(preamble);
