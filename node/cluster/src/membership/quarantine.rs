@@ -92,6 +92,8 @@ struct Term {
 /// The state of one leadership.
 #[derive(Debug, Default)]
 pub(super) struct Quarantine {
+    /// Until then, the reports of some nodes are missing.
+    complete_at: Option<Instant>,
     verdict: Verdict,
     reports: BTreeMap<NodeId, Received>,
     /// When each file server was last down for all.
@@ -106,7 +108,8 @@ impl Quarantine {
     /// Continues from the last verdict of the previous leader.
     pub(super) fn new(verdict: Verdict, now: Instant) -> Self {
         let term = |node: &NodeId| (*node, Term { until: now + PROBATION.0, probation: PROBATION.0 });
-        Self { terms: verdict.quarantined.keys().map(term).collect(), verdict, ..Self::default() }
+        let terms = verdict.quarantined.keys().map(term).collect();
+        Self { complete_at: Some(now + CONFIRMATION), terms, verdict, ..Self::default() }
     }
 
     pub(super) fn verdict(&self) -> &Verdict {
@@ -167,7 +170,7 @@ impl Quarantine {
             let since = before.get(server).copied().unwrap_or(now);
             self.widespread.extend(is_common.then(|| (server.clone(), since)));
             let answers = reaches().any(|(_, reach)| reach == Reach::Answers);
-            if is_common && !answers {
+            if is_common && !answers && Some(now) >= self.complete_at {
                 self.outages.insert(server.clone(), now);
             }
             let is_useless = |node| self.reports[&node].report.servers.values().all(|it| *it == Reach::Unreachable);

@@ -283,11 +283,16 @@ impl Relay {
         let is_vouched = is_vouched(record);
         let links = server.links().filter(|_| client.tls.is_some() || is_vouched);
         let key = (address, links.is_some());
-        let link = self.link(server, Target { node, address }, &client, links).await?;
-        let home_changed = async {
+        let mut home_changed = std::pin::pin!(async {
             while matches!(locate(server, subject), Route::Remote(_, current) if current == address) {
                 tokio::time::sleep(HOME_CHECK_INTERVAL).await;
             }
+        });
+        // Calls try to connect one after the other, which takes long if the home node is unreachable.
+        let link = tokio::select! {
+            biased;
+            link = self.link(server, Target { node, address }, &client, links) => link?,
+            () = &mut home_changed => return None,
         };
         let reply = tokio::select! {
             reply = link.raw(record.clone().into()) => reply.ok(),

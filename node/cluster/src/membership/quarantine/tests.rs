@@ -81,6 +81,16 @@ fn outage_of_a_server_quarantines_nobody_although_nodes_notice_it_at_different_t
 }
 
 #[test]
+fn new_leader_does_not_take_the_first_report_for_an_outage() {
+    let mut cluster = Cluster::new(3, &["filer"]);
+    cluster.set(&[2], "filer", Reach::Unreachable);
+    cluster.quarantine = Quarantine::new(Verdict::default(), cluster.now);
+    cluster.quarantine.record(NodeId(2), cluster.reports[&2].clone(), cluster.now);
+    cluster.quarantine.assess(cluster.now, NodeId(1), 0, &cluster.draining);
+    assert_eq!(cluster.after(2), [2]);
+}
+
+#[test]
 fn majority_is_quarantined_only_if_it_reaches_no_server() {
     let mut cluster = Cluster::new(3, &["main", "minor"]);
     cluster.set(&[2, 3], "minor", Reach::Unreachable);
