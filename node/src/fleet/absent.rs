@@ -53,7 +53,7 @@ impl Fleet {
         match *self {}
     }
 
-    pub(crate) async fn has_address(&self, _address: IpAddr) -> Option<bool> {
+    pub(crate) async fn addresses(&self) -> Option<Vec<IpAddr>> {
         match *self {}
     }
 

@@ -87,9 +87,9 @@ impl Fleet {
         self.controller.assign_address(address).await.map_err(|failure| format!("AssignPrivateIpAddresses: {failure}"))
     }
 
-    /// Whether this instance has an address, if the instance metadata service responds.
-    pub(crate) async fn has_address(&self, address: IpAddr) -> Option<bool> {
-        self.controller.addresses().await.ok().map(|addresses| addresses.contains(&address))
+    /// The addresses of this instance, if the instance metadata service responds.
+    pub(crate) async fn addresses(&self) -> Option<Vec<IpAddr>> {
+        self.controller.addresses().await.ok()
     }
 
     pub fn status(&self) -> FleetStatus {

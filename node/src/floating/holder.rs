@@ -109,7 +109,7 @@ impl Holder {
             // This comes first, so that the former holder continues to serve if EC2 refuses.
             match self.assign_on_ec2(fleet).await {
                 // The VPC routes it here already, as after a restart.
-                Err(Failure::Local(_)) if fleet.has_address(address).await == Some(true) => {}
+                Err(Failure::Local(_)) if self.is_routed_here(fleet).await == Some(true) => {}
                 result => result?,
             }
             return Ok(cx.is_entitled(address).then(Peers::new));
@@ -129,6 +129,10 @@ impl Holder {
         Ok(peers.or_else(|| cx.is_entitled(address).then(Peers::new)))
     }
 
+    async fn is_routed_here(&self, fleet: &Fleet) -> Option<bool> {
+        Some(fleet.addresses().await?.contains(&self.address))
+    }
+
     /// The former holder, if it runs and this node is entitled to the address.
     fn former(&self) -> Option<NodeId> {
         let cx = &self.context;
@@ -144,7 +148,7 @@ impl Holder {
     async fn settle(&self, mut inherited: Peers, endpoint: &Mutex<Arc<Endpoint>>) -> Infallible {
         if let Some(fleet) = self.context.ec2() {
             let moved = async {
-                while self.former().is_some() && fleet.has_address(self.address).await == Some(false) {
+                while self.former().is_some() && self.is_routed_here(fleet).await == Some(false) {
                     sleep(EC2_MOVE_POLL_INTERVAL).await;
                 }
             };
@@ -278,7 +282,7 @@ impl Holder {
                 sleep(TICK).await;
             }
             if let Some(fleet) = self.context.ec2()
-                && (was_given_away || fleet.has_address(self.address).await == Some(false))
+                && (was_given_away || self.is_routed_here(fleet).await == Some(false))
                 && self.context.is_entitled(self.address)
                 && let Err(failure) = self.assign_on_ec2(fleet).await
             {

@@ -104,16 +104,18 @@ impl Floating {
             let held = node.plane.read(|state| self.held(state)).len();
             metrics::gauge!("forebay_floating_addresses").set(held as f64);
             let is_full = |it: &Backoff| matches!(it.failure, Failure::Local(_)) && Instant::now() < it.until;
+            let is_full = self.backoffs.lock().values().any(is_full);
+            let addresses = self.pool.iter().copied().filter(|address| network.link_for(*address).is_some());
+            let addresses = addresses.filter(|address| address.is_ipv4() || self.context.ec2().is_none());
+            let mut addresses: BTreeSet<IpAddr> = addresses.collect();
             let capacity = if !self.health.is_serving() {
                 0
-            } else if self.backoffs.lock().values().any(is_full) {
-                self.context.dispatcher.inboxes.lock().len()
+            } else if is_full {
+                self.limit_offer(&mut addresses).await
             } else {
                 ADDRESSES_MAX
             };
-            let addresses = self.pool.iter().copied().filter(|address| network.link_for(*address).is_some());
-            let addresses = addresses.filter(|address| address.is_ipv4() || self.context.ec2().is_none());
-            let offer = AddressOffer::new(node.epoch, Arc::new(addresses.collect()), capacity);
+            let offer = AddressOffer::new(node.epoch, Arc::new(addresses), capacity);
             if node.plane.read(|state| {
                 state.supports(Feature::FloatingAddresses)
                     && state.floating_addresses().offers.get(&node.me) != Some(&offer)
@@ -123,6 +125,21 @@ impl Floating {
             sleep(OFFER_INTERVAL).await;
             network.refresh().await;
         }
+    }
+
+    /// Returns the capacity of a node that has failed to take an address. It can still take those that the VPC routes to
+    /// it, as after a restart, and no other node may be able to.
+    async fn limit_offer(&self, addresses: &mut BTreeSet<IpAddr>) -> usize {
+        let routed = match self.context.ec2() {
+            Some(fleet) => fleet.addresses().await.unwrap_or_default(),
+            None => Vec::new(),
+        };
+        let running: BTreeSet<IpAddr> = self.context.dispatcher.inboxes.lock().keys().copied().collect();
+        if !routed.iter().any(|address| addresses.contains(address) && !running.contains(address)) {
+            return running.len();
+        }
+        addresses.retain(|address| running.contains(address) || routed.contains(address));
+        addresses.len()
     }
 
     /// Runs a [`Holder`] for each address whose target is this node.
