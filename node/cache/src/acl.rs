@@ -5,6 +5,7 @@ use forebay_vfs::{Credentials, SetAttributes, SourceError, acl::Acl};
 
 use crate::{
     CachedFile, CachedSource,
+    context::Miss,
     file::{CoarseTime, Freshness, digest},
     for_client,
     policy::OPEN_VALIDITY,
@@ -13,21 +14,26 @@ use crate::{
 impl CachedSource {
     pub(crate) async fn acl(&self, user: &Credentials, file: &Arc<CachedFile>) -> Result<Acl, SourceError> {
         self.attributes.revalidate(user, file, Freshness::Timeout).await?;
-        let (cutoff, stamp) = (self.attributes.access_cutoff(file, Instant::now()), self.attributes.stamp_request());
-        let (cached, version) = {
-            let state = file.state();
-            let cached = state.cold().and_then(|cold| cold.acl.as_deref());
-            let cached =
-                cached.filter(|(reader, at, _)| *reader == digest(user) && *at >= cutoff && state.changing == 0);
-            (cached.map(|(.., acl)| acl.clone()), state.version_id())
-        };
-        if let Some(acl) = cached {
+        match self.cached_acl(user, file) {
+            Some(acl) => Ok(acl),
+            None => self.context.share((Miss::Acl, file.key(), user), || self.fetch_acl(user, file)).await,
+        }
+    }
+
+    fn cached_acl(&self, user: &Credentials, file: &CachedFile) -> Option<Acl> {
+        let (cutoff, state) = (self.attributes.access_cutoff(file, Instant::now()), file.state());
+        state.acl(digest(user), cutoff).filter(|_| state.changing == 0).cloned()
+    }
+
+    async fn fetch_acl(&self, user: &Credentials, file: &Arc<CachedFile>) -> Result<Acl, SourceError> {
+        if let Some(acl) = self.cached_acl(user, file) {
             return Ok(acl);
         }
+        let (stamp, version) = (self.attributes.stamp_request(), file.state().version_id());
         let acl = self.acl_at_source(user, file).await?;
         let mut state = file.state();
         if state.changing == 0 && state.epoch <= stamp.epoch && state.version_id() == version {
-            state.cold_mut().acl = Some(Box::new((digest(user), CoarseTime::at(stamp.at), acl.clone())));
+            state.set_acl(digest(user), acl.clone(), CoarseTime::at(stamp.at), &self.attributes.access_overflow);
         }
         Ok(acl)
     }

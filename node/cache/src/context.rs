@@ -5,10 +5,23 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use forebay_vfs::remote::RemoteSource;
+use bytes::Bytes;
+use forebay_vfs::{Credentials, remote::RemoteSource, shared_calls::SharedCalls};
 use parking_lot::RwLock;
 
 use crate::{CachedOptions, Policy, counters::CachedCounters, ledger::Ledger, ownership::Ownership, waits::Waits};
+
+/// An operation on an object that has missed the cache.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Miss {
+    Resolve,
+    Access,
+    Acl,
+    ReadLink,
+    Lookup(Bytes),
+    /// An OPEN of the object, or of a name in it.
+    Open { name: Option<Bytes>, may_be_stale: bool },
+}
 
 pub(crate) struct Context {
     /// The source, with requests routed through file owners.
@@ -20,6 +33,7 @@ pub(crate) struct Context {
     /// The source speaks NFSv3. It has no COMPOUND, and its change attributes are timestamps.
     pub(crate) is_nfs3: bool,
     is_prefetching: AtomicBool,
+    misses: SharedCalls<(Miss, u128, Credentials)>,
 
     /// Locked only to copy or replace the value.
     options: RwLock<CachedOptions>,
@@ -39,9 +53,20 @@ impl Context {
             waits: Waits::new(export),
             is_nfs3: url.starts_with("nfs3://"),
             is_prefetching: AtomicBool::new(true),
+            misses: SharedCalls::default(),
             ownership,
             options: RwLock::new(options),
         }
+    }
+
+    /// Serves a user's miss on the object with this key, together with equal misses. `serve` must begin by checking the
+    /// cache, which the previous call may have filled.
+    pub(crate) async fn share<T: Clone + Send + Sync + 'static, F: Future<Output = T>>(
+        &self,
+        (miss, key, user): (Miss, u128, &Credentials),
+        serve: impl FnOnce() -> F,
+    ) -> T {
+        self.misses.share((miss, key, user.clone()), || Box::pin(serve())).await
     }
 
     pub(crate) fn is_prefetching(&self) -> bool {

@@ -26,7 +26,7 @@ use parking_lot::{Mutex, MutexGuard};
 pub use self::access::{CoarseTime, digest};
 pub use self::request::{ReplyOrigin, RequestStamp};
 use self::{access::AccessEntries, marks::Marks, request::ShortAge};
-pub(crate) use self::{marks::Needs, names::Found, prefetched::ChunkOrigin, removal::Retained};
+pub(crate) use self::{access::AccessOverflow, marks::Needs, names::Found, prefetched::ChunkOrigin, removal::Retained};
 use super::{
     churn::Churn,
     dentries::DentryCache,
@@ -38,6 +38,7 @@ use super::{
 };
 
 mod access;
+mod access_overflow;
 mod marks;
 mod names;
 mod prefetched;
@@ -189,13 +190,13 @@ pub struct ColdState {
     pub reads_as: Option<Credentials>,
     /// The target of a symbolic link.
     pub link: Option<Bytes>,
-    /// The ACL, with the digest of the user who read it and the time of the request. It expires like an access mask.
+    /// The ACL, with the digest of the last user who read it and the time of the request. It expires like an access mask.
     pub acl: Option<Box<(u64, CoarseTime, Acl)>>,
     /// The cookie verifier of the source's last page.
     pub verifier: u64,
     /// The directory's latest listing, which the next page may continue.
     pub listing: Weak<Mutex<Listing>>,
-    /// A user whose successful lookup in this directory proves search permission without an ACCESS, and its time.
+    /// The last user whose successful lookup in this directory proves search permission without an ACCESS, and its time.
     pub search_proven: Option<(u64, CoarseTime)>,
     /// Chunks that were fetched before their first read, which counts for their origin.
     unread: Vec<(u32, ChunkOrigin)>,

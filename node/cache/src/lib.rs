@@ -8,7 +8,7 @@
 //! * Nothing older than the export's policy allows is served, unless the source is unreachable and `serve_stale`
 //!   permits it.
 //! * Once a mutation through the cache has been acknowledged, no later reply shows the state before it.
-//! * Concurrent revalidations, opens of a name and fetches of a chunk are coalesced into one request.
+//! * Concurrent misses share a request, and none gets an answer that the policy would not let the cache serve.
 //! * No lock is held during a request to the source.
 
 mod acl;

@@ -11,7 +11,6 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// The maximum number of names in a listing that is recorded.
 const NAMES_MAX: usize = 16 << 10;
-const USERS_MAX: usize = 16;
 
 /// Whether a name is ASCII and has no character that file servers give a special meaning, at a place where they do.
 pub(crate) fn is_plain(name: &[u8]) -> bool {
@@ -43,7 +42,7 @@ struct Partial {
 pub(crate) struct ListedNames {
     /// Sorted hashes.
     names: Vec<u32>,
-    /// The users who received exactly `names`.
+    /// The users who received exactly `names`, sorted.
     users: SmallVec<[u64; 2]>,
     partial: Option<Partial>,
 }
@@ -75,13 +74,13 @@ impl ListedNames {
             names.shrink_to_fit();
             (self.names, self.users) = (names, SmallVec::new());
         }
-        self.users.retain(|other| *other != user);
-        self.users.truncate(USERS_MAX - 1);
-        self.users.insert(0, user);
+        if let Err(index) = self.users.binary_search(&user) {
+            self.users.insert(index, user);
+        }
     }
 
     pub(crate) fn is_complete_for(&self, user: u64) -> bool {
-        self.users.contains(&user)
+        self.users.binary_search(&user).is_ok()
     }
 
     /// Whether the user's complete listing has no name that the source could take for this one.
@@ -90,7 +89,8 @@ impl ListedNames {
     }
 
     pub(crate) fn memory(&self) -> usize {
-        size_of::<Self>() + 4 * (self.names.len() + self.partial.as_ref().map_or(0, |partial| partial.names.len()))
+        let names = self.names.len() + self.partial.as_ref().map_or(0, |partial| partial.names.len());
+        size_of::<Self>() + 4 * names + 8 * self.users.len()
     }
 }
 

@@ -9,6 +9,8 @@ use crate::{
 pub(crate) const OBJECT_BYTES: u64 = 600;
 /// Dentries and directory pages may each take `1 / NAMES_SHARE` of the metadata memory.
 const NAMES_SHARE: u64 = 8;
+/// The access masks of objects with many users may take `1 / ACCESS_SHARE` of the metadata memory.
+const ACCESS_SHARE: u64 = 16;
 
 /// The cache settings of an export.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -35,7 +37,12 @@ impl Default for CachedOptions {
 impl CachedOptions {
     /// The capacity of the object table.
     pub(crate) fn objects_max(&self) -> usize {
-        usize::try_from(self.metadata_bytes / OBJECT_BYTES).unwrap_or(usize::MAX).max(1024)
+        usize::try_from((self.metadata_bytes - self.access_bytes_max()) / OBJECT_BYTES).unwrap_or(usize::MAX).max(1024)
+    }
+
+    /// The memory limit for access masks that do not fit in their objects' entries.
+    pub(crate) fn access_bytes_max(&self) -> u64 {
+        self.metadata_bytes / ACCESS_SHARE
     }
 
     /// The maximum number of cached dentries.

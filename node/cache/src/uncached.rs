@@ -8,7 +8,7 @@ use forebay_vfs::{
     remote::{LookupOptions, LookupTarget},
 };
 
-use crate::{CachedFile, CachedSource, file::Freshness, for_client, policy::version_of};
+use crate::{CachedFile, CachedSource, context::Miss, file::Freshness, for_client, policy::version_of};
 
 impl CachedSource {
     /// The target of a symbolic link.
@@ -17,6 +17,13 @@ impl CachedSource {
             return Err(SourceError::Errno(libc::EINVAL));
         }
         // The target is dropped when the link's attributes change.
+        match self.cached_link(link) {
+            Some(target) => Ok(target),
+            None => self.context.share((Miss::ReadLink, link.key(), user), || self.fetch_link(user, link)).await,
+        }
+    }
+
+    async fn fetch_link(&self, user: &Credentials, link: &CachedFile) -> Result<Bytes, SourceError> {
         if let Some(target) = self.cached_link(link) {
             return Ok(target);
         }

@@ -566,7 +566,7 @@ impl Volume for CachedVolume {
         match self.0.keep_open(user, &file).await {
             Err(SourceError::Stale) => {
                 let pin = Retained::new(file.clone());
-                // The caller pins files one after another, and need not wait for the repair.
+                // The caller pins many files, and need not wait for the repair.
                 let (source, user) = (self.0.clone(), user.clone());
                 tokio::spawn(async move { source.on_vanished(&user, &file).await });
                 Some(Box::new(pin))

@@ -29,6 +29,7 @@ use forebay_proto::{
     limits::{OPERATIONS_MAX, RECORD_MAX},
     nfs4::{ClientId, SessionId, Verifier},
 };
+use forebay_vfs::shared_calls::SharedCalls;
 use parking_lot::Mutex;
 
 use self::services::{ClusterServices, SecurityServices};
@@ -36,7 +37,7 @@ use crate::{
     files::{Delegations, Export, Namespace, namespace::NamespaceError, opened::Opened},
     metrics::NfsMetrics,
     state::{
-        Now,
+        Now, StateKey,
         clients::Clients,
         drc::DuplicateRequestCache,
         duplicate_names::DuplicateNames,
@@ -122,6 +123,8 @@ pub struct Server {
     lifecycle: Mutex<Lifecycle>,
     /// The queue of newly opened small files. See [`open_pin::on_open`](crate::ops).
     pub(crate) opened: OnceLock<tokio::sync::mpsc::Sender<Opened>>,
+    /// The files that are being opened at their sources.
+    pub(crate) pinning: Arc<SharedCalls<StateKey>>,
     /// Cached free space, for the space limits of write delegations.
     pub(crate) free_space: FreeSpaceCache,
     pub(crate) quotas: Quotas,
@@ -200,6 +203,7 @@ impl Server {
             mutations: Mutations::default(),
             fencing: OnceLock::new(),
             opened: OnceLock::new(),
+            pinning: Arc::default(),
             free_space: FreeSpaceCache::default(),
             quotas: Quotas::default(),
             lock_waiters: OnceLock::new(),

@@ -13,6 +13,7 @@ pub mod local;
 pub mod metered;
 pub mod nfs3;
 pub mod nfs4;
+mod read_only_call;
 mod read_window;
 mod resolve;
 mod rpc;

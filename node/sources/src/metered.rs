@@ -1,5 +1,6 @@
 //! Enforces a budget on a source. Each request is metered as the source would meter it. When the budget is exhausted,
-//! requests are delayed, or refused if they are read-ahead or would wait too long.
+//! requests are delayed, or refused if they are read-ahead or would wait too long. Equal read-only calls share a request,
+//! which is charged once.
 //!
 //! The connection to the source can be replaced at run time. Calls in flight finish on the old connection, which is
 //! closed once it is idle.
@@ -24,6 +25,7 @@ use forebay_vfs::{
         Committed, CreateResult, DataRead, DirectoryChange, Health, LookupOptions, LookupResult, LookupTarget,
         ObjectInfo, OpenPin, Page, RemoteSource, RequestContext, SourceLoad, WccData, Written,
     },
+    shared_calls::SharedCalls,
 };
 use metrics::{Counter, Gauge, counter, gauge};
 use parking_lot::{Mutex, RwLock};
@@ -31,6 +33,7 @@ use parking_lot::{Mutex, RwLock};
 use super::{
     budget::{Budget, BudgetMode, BudgetShare, Charge, Metered, Outlook, Verdict},
     latency::Latency,
+    read_only_call::{CallKey, ReadOnlyCall},
     read_window::{ReadWindow, SMALL_READ},
 };
 #[doc(hidden)]
@@ -46,6 +49,7 @@ pub struct MeteredSource {
     /// Connects to the target of a referral. Without it, a source whose path leads through one is unusable.
     redirect: OnceLock<Redirect>,
     budget: Mutex<Budget>,
+    shared: SharedCalls<CallKey>,
     window: ReadWindow,
     latency: Mutex<Latency>,
     has_no_quotas: AtomicBool,
@@ -141,6 +145,7 @@ impl MeteredSource {
             retired,
             redirect: OnceLock::new(),
             budget: Mutex::new(budget),
+            shared: SharedCalls::default(),
             window: ReadWindow::new(),
             latency: Mutex::new(Latency::new(Instant::now())),
             has_no_quotas: AtomicBool::new(false),
@@ -277,6 +282,22 @@ impl MeteredSource {
         }
     }
 
+    /// Runs a read-only call, or shares an equal one.
+    async fn share<T: Clone + Send + Sync + 'static, F: Future<Output = T>>(
+        &self,
+        by: &RequestContext,
+        call: ReadOnlyCall,
+        request: impl FnOnce() -> F,
+    ) -> T {
+        self.shared.share((call, by.user.clone(), by.purpose), request).await
+    }
+
+    /// Waits until a request without data may be sent, and returns the connection for it.
+    async fn admitted(&self, by: &RequestContext) -> Result<Arc<Connection>> {
+        self.admit(by, NO_DATA).await?;
+        self.inner()
+    }
+
     /// Runs a call, and records its latency if it succeeds.
     async fn timed<T>(&self, call: impl Future<Output = Result<T>>, is_small: impl FnOnce(&T) -> bool) -> Result<T> {
         let sent = Instant::now();
@@ -410,13 +431,12 @@ impl RemoteSource for MeteredSource {
     }
 
     async fn acl(&self, by: &RequestContext, object: &ObjectId) -> Result<Acl> {
-        self.admit(by, NO_DATA).await?;
-        self.inner()?.acl(by, object).await
+        let call = ReadOnlyCall::Acl(*object);
+        self.share(by, call, || async { self.admitted(by).await?.acl(by, object).await }).await
     }
 
     async fn set_acl(&self, by: &RequestContext, object: &ObjectId, acl: &Acl) -> Result<WccData> {
-        self.admit(by, NO_DATA).await?;
-        self.inner()?.set_acl(by, object, acl).await
+        self.admitted(by).await?.set_acl(by, object, acl).await
     }
 
     async fn clone_range(
@@ -426,13 +446,12 @@ impl RemoteSource for MeteredSource {
         to: (&ObjectId, u64),
         length: u64,
     ) -> Result<WccData> {
-        self.admit(by, NO_DATA).await?;
-        self.inner()?.clone_range(by, from, to, length).await
+        self.admitted(by).await?.clone_range(by, from, to, length).await
     }
 
     async fn referral(&self, by: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<Referral> {
-        self.admit(by, NO_DATA).await?;
-        self.inner()?.referral(by, dir, name).await
+        let call = ReadOnlyCall::Referral(*dir, Bytes::copy_from_slice(name));
+        self.share(by, call, || async { self.admitted(by).await?.referral(by, dir, name).await }).await
     }
 
     async fn lookup_attributes(
@@ -442,7 +461,8 @@ impl RemoteSource for MeteredSource {
         want: LookupOptions,
     ) -> Result<LookupResult> {
         let lookup = |want| async move { self.inner()?.lookup_attributes(by, target, want).await };
-        self.metered_lookup(by, (1, want), lookup, piggybacked_bytes).await
+        let call = ReadOnlyCall::Lookup(target.clone(), want);
+        self.share(by, call, || self.metered_lookup(by, (1, want), lookup, piggybacked_bytes)).await
     }
 
     async fn lookup_attributes_many(
@@ -456,16 +476,18 @@ impl RemoteSource for MeteredSource {
         }
         let lookup = |want| async move { self.inner()?.lookup_attributes_many(by, targets, want).await };
         let delivered = |result: &Vec<Result<LookupResult>>| result.iter().flatten().map(piggybacked_bytes).sum();
-        self.metered_lookup(by, (targets.len(), want), lookup, delivered).await
+        let call = ReadOnlyCall::LookupMany(targets.to_vec(), want);
+        self.share(by, call, || self.metered_lookup(by, (targets.len(), want), lookup, delivered)).await
     }
 
     async fn parent(&self, by: &RequestContext, dir: &ObjectId) -> Result<ObjectInfo> {
-        self.admit(by, NO_DATA).await?;
-        self.inner()?.parent(by, dir).await
+        let call = ReadOnlyCall::Parent(*dir);
+        self.share(by, call, || async { self.admitted(by).await?.parent(by, dir).await }).await
     }
 
     async fn read(&self, by: &RequestContext, file: &ObjectId, offset: u64, count: u32) -> Result<DataRead> {
-        self.metered_read(by, count, async { self.inner()?.read(by, file, offset, count).await }).await
+        let read = async { self.inner()?.read(by, file, offset, count).await };
+        self.share(by, ReadOnlyCall::Read { file: *file, offset, count }, || self.metered_read(by, count, read)).await
     }
 
     async fn fetch(&self, by: &RequestContext, file: &ObjectId, offset: u64, count: u32) -> Result<DataRead> {
@@ -473,8 +495,7 @@ impl RemoteSource for MeteredSource {
     }
 
     async fn keep_open(&self, by: &RequestContext, file: &ObjectId) -> Result<Option<Box<dyn OpenPin>>> {
-        self.admit(by, NO_DATA).await?;
-        self.inner()?.keep_open(by, file).await
+        self.admitted(by).await?.keep_open(by, file).await
     }
 
     fn before_unlink(&self, file: &ObjectId) {
@@ -484,8 +505,7 @@ impl RemoteSource for MeteredSource {
     }
 
     async fn open_to_write(&self, by: &RequestContext, file: &ObjectId) -> Result<()> {
-        self.admit(by, NO_DATA).await?;
-        self.inner()?.open_to_write(by, file).await
+        self.admitted(by).await?.open_to_write(by, file).await
     }
 
     async fn write(
@@ -505,13 +525,11 @@ impl RemoteSource for MeteredSource {
     }
 
     async fn commit(&self, by: &RequestContext, file: &ObjectId) -> Result<Committed> {
-        self.admit(by, NO_DATA).await?;
-        self.inner()?.commit(by, file).await
+        self.admitted(by).await?.commit(by, file).await
     }
 
     async fn set_attributes(&self, by: &RequestContext, file: &ObjectId, set: &SetAttributes) -> Result<WccData> {
-        self.admit(by, NO_DATA).await?;
-        self.inner()?.set_attributes(by, file, set).await
+        self.admitted(by).await?.set_attributes(by, file, set).await
     }
 
     async fn create(
@@ -522,8 +540,7 @@ impl RemoteSource for MeteredSource {
         exclusive: bool,
         set: &SetAttributes,
     ) -> Result<CreateResult> {
-        self.admit(by, NO_DATA).await?;
-        self.inner()?.create(by, dir, name, exclusive, set).await
+        self.admitted(by).await?.create(by, dir, name, exclusive, set).await
     }
 
     async fn make(
@@ -534,18 +551,15 @@ impl RemoteSource for MeteredSource {
         object: &NewObject,
         set: &SetAttributes,
     ) -> Result<CreateResult> {
-        self.admit(by, NO_DATA).await?;
-        self.inner()?.make(by, dir, name, object, set).await
+        self.admitted(by).await?.make(by, dir, name, object, set).await
     }
 
     async fn link(&self, by: &RequestContext, file: &ObjectId, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange> {
-        self.admit(by, NO_DATA).await?;
-        self.inner()?.link(by, file, dir, name).await
+        self.admitted(by).await?.link(by, file, dir, name).await
     }
 
     async fn remove(&self, by: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange> {
-        self.admit(by, NO_DATA).await?;
-        self.inner()?.remove(by, dir, name).await
+        self.admitted(by).await?.remove(by, dir, name).await
     }
 
     async fn rename(
@@ -554,13 +568,11 @@ impl RemoteSource for MeteredSource {
         from: (&ObjectId, &[u8]),
         to: (&ObjectId, &[u8]),
     ) -> Result<(DirectoryChange, DirectoryChange)> {
-        self.admit(by, NO_DATA).await?;
-        self.inner()?.rename(by, from, to).await
+        self.admitted(by).await?.rename(by, from, to).await
     }
 
     async fn remove_existing(&self, by: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange> {
-        self.admit(by, NO_DATA).await?;
-        self.inner()?.remove_existing(by, dir, name).await
+        self.admitted(by).await?.remove_existing(by, dir, name).await
     }
 
     async fn rename_existing(
@@ -570,13 +582,12 @@ impl RemoteSource for MeteredSource {
         from: (&ObjectId, &[u8]),
         to: (&ObjectId, &[u8]),
     ) -> Result<(DirectoryChange, DirectoryChange)> {
-        self.admit(by, NO_DATA).await?;
-        self.inner()?.rename_existing(by, object, from, to).await
+        self.admitted(by).await?.rename_existing(by, object, from, to).await
     }
 
     async fn read_link(&self, by: &RequestContext, link: &ObjectId) -> Result<Bytes> {
-        self.admit(by, NO_DATA).await?;
-        self.inner()?.read_link(by, link).await
+        let call = ReadOnlyCall::ReadLink(*link);
+        self.share(by, call, || async { self.admitted(by).await?.read_link(by, link).await }).await
     }
 
     async fn read_directory(
@@ -587,28 +598,30 @@ impl RemoteSource for MeteredSource {
         verifier: u64,
         bytes: u32,
     ) -> Result<Page> {
-        self.admit(by, NO_DATA).await?;
-        let page = self.inner()?.read_directory(by, dir, cookie, verifier, bytes).await?;
-        let listed = page.entries.iter().map(|entry| entry.name.len() as u64 + ENTRY_BYTES).sum();
-        self.settle(NO_DATA, Charge { listed, ..NO_DATA });
-        Ok(page)
+        let list = || async {
+            let page = self.admitted(by).await?.read_directory(by, dir, cookie, verifier, bytes).await?;
+            let listed = page.entries.iter().map(|entry| entry.name.len() as u64 + ENTRY_BYTES).sum();
+            self.settle(NO_DATA, Charge { listed, ..NO_DATA });
+            Ok(page)
+        };
+        self.share(by, ReadOnlyCall::ReadDirectory { dir: *dir, cookie, verifier, bytes }, list).await
     }
 
     async fn space(&self, by: &RequestContext, object: &ObjectId) -> Result<SpaceAttributes> {
-        self.admit(by, NO_DATA).await?;
-        self.inner()?.space(by, object).await
+        let call = ReadOnlyCall::Space(*object);
+        self.share(by, call, || async { self.admitted(by).await?.space(by, object).await }).await
     }
 
     async fn quota_available(&self, by: &RequestContext, file: &ObjectId) -> Result<Option<u64>> {
         if self.has_no_quotas.load(Ordering::Relaxed) {
             return Ok(Some(u64::MAX));
         }
-        self.inner()?.quota_available(by, file).await
+        self.share(by, ReadOnlyCall::Quota(*file), || async { self.inner()?.quota_available(by, file).await }).await
     }
 
     async fn seek(&self, by: &RequestContext, file: &ObjectId, offset: u64, what: SeekWhat) -> Result<Option<u64>> {
-        self.admit(by, NO_DATA).await?;
-        self.inner()?.seek(by, file, offset, what).await
+        let call = ReadOnlyCall::Seek(*file, offset, what);
+        self.share(by, call, || async { self.admitted(by).await?.seek(by, file, offset, what).await }).await
     }
 
     async fn allocate(
@@ -619,18 +632,17 @@ impl RemoteSource for MeteredSource {
         length: u64,
         punch: bool,
     ) -> Result<WccData> {
-        self.admit(by, NO_DATA).await?;
-        self.inner()?.allocate(by, file, offset, length, punch).await
+        self.admitted(by).await?.allocate(by, file, offset, length, punch).await
     }
 
     async fn xattr_get(&self, by: &RequestContext, file: &ObjectId, name: &[u8]) -> Result<Bytes> {
-        self.admit(by, NO_DATA).await?;
-        self.inner()?.xattr_get(by, file, name).await
+        let call = ReadOnlyCall::Xattr(*file, Bytes::copy_from_slice(name));
+        self.share(by, call, || async { self.admitted(by).await?.xattr_get(by, file, name).await }).await
     }
 
     async fn xattr_list(&self, by: &RequestContext, file: &ObjectId) -> Result<Vec<Bytes>> {
-        self.admit(by, NO_DATA).await?;
-        self.inner()?.xattr_list(by, file).await
+        let call = ReadOnlyCall::XattrNames(*file);
+        self.share(by, call, || async { self.admitted(by).await?.xattr_list(by, file).await }).await
     }
 
     async fn xattr_set(
@@ -641,13 +653,11 @@ impl RemoteSource for MeteredSource {
         value: &Bytes,
         how: XattrSet,
     ) -> Result<WccData> {
-        self.admit(by, NO_DATA).await?;
-        self.inner()?.xattr_set(by, file, name, value, how).await
+        self.admitted(by).await?.xattr_set(by, file, name, value, how).await
     }
 
     async fn xattr_remove(&self, by: &RequestContext, file: &ObjectId, name: &[u8]) -> Result<WccData> {
-        self.admit(by, NO_DATA).await?;
-        self.inner()?.xattr_remove(by, file, name).await
+        self.admitted(by).await?.xattr_remove(by, file, name).await
     }
 
     async fn close(&self) {

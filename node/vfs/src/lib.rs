@@ -9,6 +9,7 @@ pub mod delegation;
 pub mod mutation;
 pub mod referral;
 pub mod remote;
+pub mod shared_calls;
 pub mod status;
 mod types;
 pub mod units;

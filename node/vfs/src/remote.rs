@@ -50,7 +50,7 @@ impl RequestContext {
 }
 
 /// What a lookup addresses.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum LookupTarget {
     /// By handle.
     Object(ObjectId),
@@ -59,7 +59,7 @@ pub enum LookupTarget {
 }
 
 /// What a lookup also fetches in the same round trip.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct LookupOptions {
     /// What the user may do (ACCESS).
     pub access: bool,

@@ -254,7 +254,7 @@ pub enum Advice {
 }
 
 /// Where SEEK stops.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
 pub enum SeekWhat {
     /// The next byte that is data.
     Data,

@@ -28,9 +28,9 @@ pub use self::horizons::FileHorizons;
 use self::{horizons::Horizons, permissions::Refusals, reports::RecentReports, root::Roots, table::Table};
 use crate::{
     CachedOptions, OnPartition,
-    context::Context,
+    context::{Context, Miss},
     dentries::{DentryBudget, DentryCache},
-    file::{self, CachedFile, FileIdentity, Freshness, Observation, RequestStamp},
+    file::{self, AccessOverflow, CachedFile, FileIdentity, Freshness, Observation, RequestStamp},
     for_client,
     policy::{OPEN_VALIDITY, version_of},
     wall_clock,
@@ -44,6 +44,7 @@ pub(crate) struct AttributeCache {
     roots: Roots,
     pub(crate) horizons: Horizons,
     refusals: Refusals,
+    pub(crate) access_overflow: Arc<AccessOverflow>,
     nonce: AtomicU64,
     /// The mutation sequence number. It increases when a mutation begins or ends, and on invalidations.
     mutation_seq: AtomicU64,
@@ -68,6 +69,7 @@ impl AttributeCache {
             roots: Roots::default(),
             horizons: Horizons::default(),
             refusals: Refusals::default(),
+            access_overflow: AccessOverflow::new(options.access_bytes_max()),
             nonce: AtomicU64::new(nonce),
             mutation_seq: AtomicU64::new(0),
             floor: AtomicU64::new(0),
@@ -82,6 +84,7 @@ impl AttributeCache {
         self.next_mutation_seq();
         if old.metadata_bytes != new.metadata_bytes {
             self.table.set_capacity(new.objects_max());
+            self.access_overflow.set_capacity(new.access_bytes_max());
             self.dentry_budget.grow(new.dentries_max() - old.dentries_max());
         }
     }
@@ -374,9 +377,21 @@ impl AttributeCache {
             self.root(user).await?;
         }
         let id = ObjectId { fsid, handle: *handle };
-        let stamp = self.stamp_request();
-        let info = self.lookup_attributes(user, LookupTarget::Object(id), LookupOptions::default()).await?;
-        Ok(self.admit(&id, &info.attributes, stamp, &info.attributes_from))
+        let fetch = || async {
+            let stamp = self.stamp_request();
+            let info = self.lookup_attributes(user, LookupTarget::Object(id), LookupOptions::default()).await?;
+            Ok(self.admit(&id, &info.attributes, stamp, &info.attributes_from))
+        };
+        if self.resolve_now(fsid, handle).is_some() {
+            return fetch().await;
+        }
+        let serve = || async {
+            match self.resolve_now(fsid, handle) {
+                Some(file) => Ok(file),
+                None => fetch().await,
+            }
+        };
+        self.context.share((Miss::Resolve, self.key_of(&id), user), serve).await
     }
 
     /// Looks up one target. A missing object is an error.

@@ -17,6 +17,7 @@ use forebay_vfs::{
 
 use super::{AttributeCache, horizons::Horizon};
 use crate::{
+    context::Miss,
     file::{CachedFile, CoarseTime, FileState, digest},
     policy::OPEN_VALIDITY,
 };
@@ -74,7 +75,7 @@ impl AttributeCache {
         } else if !mask.write && mode_allows_write(user, &state.attributes) {
             self.refusals.confirmed(user).advance(Instant::now() + OPEN_VALIDITY);
         }
-        state.set_access(digest(user), mask, CoarseTime::at(sent));
+        state.add_access(digest(user), mask, CoarseTime::at(sent), &self.access_overflow);
     }
 
     /// Fetches and caches a user's access mask and the attributes from the source itself.
@@ -139,6 +140,13 @@ impl AttributeCache {
         user: &Credentials,
         file: &Arc<CachedFile>,
     ) -> Result<AccessMask, SourceError> {
+        match self.access_now(user, file) {
+            Some(mask) => Ok(mask),
+            None => self.context.share((Miss::Access, file.key(), user), || self.fetch_access(user, file)).await,
+        }
+    }
+
+    async fn fetch_access(&self, user: &Credentials, file: &Arc<CachedFile>) -> Result<AccessMask, SourceError> {
         if let Some(mask) = self.access_now(user, file) {
             return Ok(mask);
         }

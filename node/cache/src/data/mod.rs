@@ -97,6 +97,8 @@ pub(crate) struct DataCache {
     fetching: SingleFlight<(ChunkKey, u64), Fetched>,
     /// The fills in flight for chunks that this node owns, which peers join too.
     fills: SingleFlight<ChunkKey, Fetched>,
+    /// The opens that fetch the data of a small file, by its key.
+    piggybacks: SingleFlight<u128, ()>,
     atimes: AtimeTracker,
     /// Permits for read-ahead.
     readahead_permits: Arc<Semaphore>,
@@ -126,6 +128,7 @@ impl DataCache {
             export,
             fetching: SingleFlight::default(),
             fills: SingleFlight::default(),
+            piggybacks: SingleFlight::default(),
             atimes: AtimeTracker::new(url),
             readahead_permits: Arc::new(Semaphore::new(readahead_limit(ram))),
             readahead_limit: readahead_limit(ram),

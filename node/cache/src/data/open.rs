@@ -3,7 +3,10 @@
 //! A client reads by the size that it was given at the open, so attributes of a version that the source no longer has
 //! may be served only together with all of that version's data.
 
-use std::{sync::Arc, time::Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use forebay_vfs::{
     Credentials, FileKind, SourceError,
@@ -13,6 +16,7 @@ use forebay_vfs::{
 use super::DataCache;
 use crate::{
     CHUNK,
+    context::Miss,
     file::{CachedFile, FileState, Freshness, RequestStamp},
     policy::{Consistency, SMALL_FILE_MAX},
 };
@@ -20,6 +24,8 @@ use crate::{
 /// A larger file is revalidated at each open even if it is cached. That costs little beside reading it, and a long read
 /// may well outlast the attribute timeout or a chunk's stay in the cache.
 const WHOLE_FILE_MAX: u64 = 64 << 20;
+/// How long an open waits for the data that another user's open fetches.
+const PIGGYBACK_WAIT: Duration = Duration::from_secs(1);
 
 /// How certain it is that a call begins the use of an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +34,14 @@ pub(crate) enum Opening {
     Certain,
     /// A call that may also be a `stat`, as with NFSv3, or a prediction.
     Possible,
+}
+
+/// What an open lacks.
+enum Lack {
+    Nothing,
+    Attributes(Freshness),
+    /// The user's access mask, this many bytes of data, or both.
+    Piggyback(u32),
 }
 
 /// What an OPEN does if the source is unreachable and the policy's `serve_stale` has not run out.
@@ -73,22 +87,68 @@ impl DataCache {
         if stale == StalePolicy::Refuse && self.context.policy().consistency == Consistency::Scratch {
             return self.attributes.access_at_source(user, file).await.map(drop);
         }
-        let (need, fresh, cached, read) = {
-            let state = file.state();
-            if state.gone {
-                return Err(SourceError::Stale);
-            }
-            let need = self.freshness_to_open(file, &state, Opening::Certain, began);
-            let has_access = self.attributes.cached_access(user, file, &state, began).is_some();
-            (need, self.attributes.is_valid(file, &state, need, began), has_access, self.piggyback_len(file, &state))
+        let lack = self.lack(user, file, began)?;
+        if !matches!(lack, Lack::Piggyback(_)) {
+            return self.fetch_for_open(user, file, stale, began, lack).await;
+        }
+        let serve = || async {
+            let began = Instant::now();
+            self.fetch_for_open(user, file, stale, began, self.lack(user, file, began)?).await
         };
-        if fresh && cached && read == 0 {
-            return Ok(());
+        let miss = Miss::Open { name: None, may_be_stale: stale == StalePolicy::Serve };
+        self.context.share((miss, file.key(), user), serve).await
+    }
+
+    fn lack(&self, user: &Credentials, file: &CachedFile, began: Instant) -> Result<Lack, SourceError> {
+        let state = file.state();
+        if state.gone {
+            return Err(SourceError::Stale);
         }
-        if cached && read == 0 {
-            let is_stale = self.attributes.revalidate_since(user, file, need, began).await?.is_stale;
-            return if is_stale { stale.check() } else { Ok(()) };
+        let (need, read) = (self.freshness_to_open(file, &state, Opening::Certain, began), self.piggyback_len(file, &state));
+        Ok(if read > 0 || self.attributes.cached_access(user, file, &state, began).is_none() {
+            Lack::Piggyback(read)
+        } else if self.attributes.is_valid(file, &state, need, began) {
+            Lack::Nothing
+        } else {
+            Lack::Attributes(need)
+        })
+    }
+
+    async fn fetch_for_open(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+        stale: StalePolicy,
+        began: Instant,
+        lack: Lack,
+    ) -> Result<(), SourceError> {
+        match lack {
+            Lack::Nothing => Ok(()),
+            Lack::Attributes(need) => {
+                let is_stale = self.attributes.revalidate_since(user, file, need, began).await?.is_stale;
+                if is_stale { stale.check() } else { Ok(()) }
+            }
+            Lack::Piggyback(read) => {
+                // Each user needs an access mask of their own, but one request brings the data for all.
+                let joined = (read > 0).then(|| self.piggybacks.join(file.key()));
+                let other = joined.as_ref().filter(|(_, leader)| leader.is_none()).map(|(flight, _)| flight.clone());
+                self.lookup_for_open(user, file, stale, if other.is_some() { 0 } else { read }).await?;
+                if let Some(other) = other {
+                    let _ = tokio::time::timeout(PIGGYBACK_WAIT, other).await;
+                }
+                Ok(())
+            }
         }
+    }
+
+    /// Fetches and caches the attributes, the user's access mask and the first `read` bytes.
+    async fn lookup_for_open(
+        &self,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+        stale: StalePolicy,
+        read: u32,
+    ) -> Result<(), SourceError> {
         let stamp = self.attributes.stamp_request();
         match self
             .attributes

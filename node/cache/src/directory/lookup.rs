@@ -12,6 +12,7 @@ use forebay_vfs::{
 use super::DirectoryCache;
 use crate::{
     NO_ENTRY,
+    context::Miss,
     data::{Opening, StalePolicy},
     file::{CachedFile, CoarseTime, FileState, Found, Freshness, RequestStamp, digest},
     for_client,
@@ -41,6 +42,16 @@ impl DirectoryCache {
         if !self.attributes.access_now(user, dir)?.execute {
             return Some(Err(NO_ACCESS));
         }
+        self.servable_name(user, dir, name)
+    }
+
+    /// Resolves a name from a dentry that the policy serves. The caller has validated the directory.
+    fn servable_name(
+        &self,
+        user: &Credentials,
+        dir: &CachedFile,
+        name: &[u8],
+    ) -> Option<Result<Arc<CachedFile>, SourceError>> {
         let result = match (self.resolve_name(user, dir, name), self.context.policy().lookupcache) {
             (CachedName::Positive(file), LookupCache::All | LookupCache::Positive) => Ok(file),
             (CachedName::Negative, LookupCache::All) => Err(NO_ENTRY),
@@ -142,6 +153,31 @@ impl DirectoryCache {
     /// Resolves a name with a request, which also revalidates the directory. Returns the directory's attributes too, if
     /// the reply has them.
     pub(crate) async fn lookup_uncached(
+        &self,
+        user: &Credentials,
+        dir: &Arc<CachedFile>,
+        name: &[u8],
+    ) -> (Result<Arc<CachedFile>, SourceError>, Option<FileAttributes>) {
+        if !self.shares_names(dir) {
+            return self.fetch_name(user, dir, name).await;
+        }
+        let serve = || async {
+            let is_fresh = self.searchable_change(user, dir, Instant::now()).is_some();
+            match is_fresh.then(|| self.servable_name(user, dir, name)).flatten() {
+                Some(found) => (found, None),
+                None => self.fetch_name(user, dir, name).await,
+            }
+        };
+        self.context.share((Miss::Lookup(Bytes::copy_from_slice(name)), dir.key(), user), serve).await
+    }
+
+    /// Whether this node coalesces the misses on a directory's names. Only its file owner does, because a caller may
+    /// wait for an earlier request on each node that shares it.
+    fn shares_names(&self, dir: &CachedFile) -> bool {
+        self.context.ownership.is_owner(dir.cluster_key())
+    }
+
+    async fn fetch_name(
         &self,
         user: &Credentials,
         dir: &Arc<CachedFile>,
@@ -249,7 +285,7 @@ impl DirectoryCache {
         let cutoff = self.attributes.access_cutoff(dir, now);
         let mut state = dir.state();
         if state.access(user, cutoff).is_none() && !state.may_search(user, cutoff) {
-            state.cold_mut().search_proven = Some((user, CoarseTime::at(now)));
+            state.prove_search(user, CoarseTime::at(now), &self.attributes.access_overflow);
         }
     }
 
@@ -265,34 +301,65 @@ impl DirectoryCache {
         if dir.kind() != FileKind::Directory {
             return Err(NOT_DIRECTORY);
         }
-        // Under `read-mostly`, the attributes that suffice for a reader are too old for a writer.
-        let may_hit = stale == StalePolicy::Serve || self.context.policy().consistency != Consistency::Scratch;
-        let (began, open_now) = (Instant::now(), |began| self.open_since(user, dir, name, began).filter(|_| may_hit));
-        if let Some(found) = open_now(began) {
-            return Ok(found);
+        let began = Instant::now();
+        if let Some(found) = self.open_cached(user, (dir, name), stale, began) {
+            return found;
         }
-        // An OPEN for writing always asks the source whether the name is missing.
-        if stale == StalePolicy::Serve
-            && self.context.policy().lookupcache == LookupCache::All
-            && self.searchable_change(user, dir, Instant::now()).is_some()
-            && matches!(self.resolve_name(user, dir, name), CachedName::Negative)
-        {
-            self.context.counters.name_hits.increment(1);
-            return Err(NO_ENTRY);
+        let name = Bytes::copy_from_slice(name);
+        if !self.shares_names(dir) {
+            return self.open_uncached(user, (dir, &name), stale, began).await;
         }
-        // Concurrent opens of a name share one lookup. A follower then lacks at most its own permissions.
-        let key = (dir.key(), Bytes::copy_from_slice(name));
+        let miss = Miss::Open { name: Some(name.clone()), may_be_stale: stale == StalePolicy::Serve };
+        self.context.share((miss, dir.key(), user), || self.open_after_other_users(user, (dir, &name), stale)).await
+    }
+
+    /// Waits once for another user's open of the name, which brings the data. This user then lacks only permissions.
+    async fn open_after_other_users(
+        self: &Arc<Self>,
+        user: &Credentials,
+        (dir, name): (&Arc<CachedFile>, &Bytes),
+        stale: StalePolicy,
+    ) -> Result<(Arc<CachedFile>, u64), SourceError> {
+        let began = Instant::now();
+        if let Some(found) = self.open_cached(user, (dir, name), stale, began) {
+            return found;
+        }
+        let key = (dir.key(), name.clone());
         let (flight, mut leader) = self.opening.join(key.clone());
         if leader.is_none() {
             let _ = flight.await;
-            if let Some(found) = open_now(began) {
-                return Ok(found);
+            if let Some(found) = self.open_cached(user, (dir, name), stale, began) {
+                return found;
             }
-            leader = self.opening.join(key.clone()).1;
+            leader = self.opening.join(key).1;
         }
-        let found = self.open_uncached(user, (dir, &key.1), stale, began).await;
+        let found = self.open_uncached(user, (dir, name), stale, began).await;
         drop(leader);
         found
+    }
+
+    /// The result of an OPEN by name that `began` then, if it needs no request.
+    fn open_cached(
+        &self,
+        user: &Credentials,
+        (dir, name): (&CachedFile, &[u8]),
+        stale: StalePolicy,
+        began: Instant,
+    ) -> Option<Result<(Arc<CachedFile>, u64), SourceError>> {
+        // Under `read-mostly`, the attributes that suffice for a reader are too old for a writer.
+        let may_hit = stale == StalePolicy::Serve || self.context.policy().consistency != Consistency::Scratch;
+        if may_hit && let Some(found) = self.open_since(user, dir, name, began) {
+            return Some(Ok(found));
+        }
+        // An OPEN for writing always asks the source whether the name is missing.
+        let is_missing = stale == StalePolicy::Serve
+            && self.context.policy().lookupcache == LookupCache::All
+            && self.searchable_change(user, dir, Instant::now()).is_some()
+            && matches!(self.resolve_name(user, dir, name), CachedName::Negative);
+        is_missing.then(|| {
+            self.context.counters.name_hits.increment(1);
+            Err(NO_ENTRY)
+        })
     }
 
     /// A directory's change attribute, if it is fresh enough for an OPEN and the user may search it.

@@ -1,17 +1,46 @@
-//! Cached ACCESS results of an object, by user.
+//! What the source has let each user do with an object: ACCESS results, lookups, and reads of the ACL.
 
-use std::{sync::LazyLock, time::Instant};
+use std::{
+    sync::{Arc, LazyLock},
+    time::Instant,
+};
 
-use forebay_vfs::{AccessMask, Credentials};
+use forebay_vfs::{AccessMask, Credentials, acl::Acl};
 use smallvec::SmallVec;
 
-use super::FileState;
+use super::{
+    FileState,
+    access_overflow::{Overflow, Spilled},
+};
 
-/// The maximum number of users whose access masks are cached for one object.
+/// The maximum number of access masks in the cache entry itself.
 const ACCESS_ENTRIES_MAX: usize = 16;
 
-/// Access masks, each with its user's digest and the time of the request. Most objects have one or two.
-pub(super) type AccessEntries = SmallVec<[(u64, AccessMask, CoarseTime); 2]>;
+/// An access mask and the time of its request.
+type TimedMask = (AccessMask, CoarseTime);
+pub(crate) type AccessOverflow = Overflow<TimedMask>;
+
+/// Access masks by user digest. Most objects have one or two.
+#[derive(Debug, Default)]
+pub(super) struct AccessEntries {
+    /// These take precedence over spilled entries.
+    recent: SmallVec<[(u64, TimedMask); 2]>,
+    spilled: Option<Box<Spilled<TimedMask>>>,
+}
+
+/// A permission that a successful call has proved. Those of all users but the last are stored like access masks.
+#[derive(Clone, Copy)]
+enum Proof {
+    Search = 1,
+    ReadAcl,
+}
+
+impl Proof {
+    /// The digest under which the user's proof is stored.
+    fn of(self, user: u64) -> u64 {
+        xxhash_rust::xxh3::xxh3_64_with_seed(&user.to_be_bytes(), self as u64)
+    }
+}
 
 /// A compact time: seconds since one day before the first stamp of this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,19 +64,31 @@ impl FileState {
     /// The access mask of the user with this digest, if it was requested at or after `since`. Masks expire even if the
     /// object is unchanged, because only the source knows about changes of group membership.
     pub fn access(&self, user: u64, since: CoarseTime) -> Option<AccessMask> {
-        let entry =
-            self.access.as_ref()?.iter().find(|(entry, _, requested_at)| *entry == user && *requested_at >= since);
-        entry.map(|(_, mask, _)| *mask)
+        let entries = self.access.as_ref()?;
+        let recent = entries.recent.iter().find(|(entry, _)| *entry == user).map(|(_, mask)| *mask);
+        let (mask, requested_at) = recent.or_else(|| entries.spilled.as_ref()?.get(user))?;
+        (requested_at >= since).then_some(mask)
     }
 
-    /// Caches a user's access mask, and evicts the oldest if the list is full.
+    /// Caches a user's access mask in the entry itself, and evicts the oldest if that is full.
     pub fn set_access(&mut self, user: u64, mask: AccessMask, requested_at: CoarseTime) {
         let entries = self.access.get_or_insert_default();
-        entries.retain(|(cached_user, ..)| *cached_user != user);
-        if entries.len() == ACCESS_ENTRIES_MAX {
-            entries.remove(0);
+        entries.recent.retain(|(cached_user, _)| *cached_user != user);
+        if entries.recent.len() == ACCESS_ENTRIES_MAX {
+            entries.recent.remove(0);
+            // The evicted mask may have superseded one of these.
+            entries.spilled = None;
         }
-        entries.push((user, mask, requested_at));
+        entries.recent.push((user, (mask, requested_at)));
+    }
+
+    /// As [`FileState::set_access`], but makes room by moving masks to `overflow`.
+    pub(crate) fn add_access(&mut self, user: u64, mask: AccessMask, at: CoarseTime, overflow: &Arc<AccessOverflow>) {
+        let AccessEntries { recent, spilled } = &mut **self.access.get_or_insert_default();
+        if recent.len() == ACCESS_ENTRIES_MAX && recent.iter().all(|(cached_user, _)| *cached_user != user) {
+            spilled.get_or_insert_with(|| Box::new(Spilled::new(overflow))).extend(recent.drain(..));
+        }
+        self.set_access(user, mask, at);
     }
 
     /// Whether the user may search: by the cached access mask or, without one, by a successful lookup.
@@ -55,8 +96,36 @@ impl FileState {
         if let Some(mask) = self.access(user, since) {
             return mask.execute;
         }
-        let proven = self.cold().and_then(|cold| cold.search_proven);
-        proven.is_some_and(|(cached_user, proven_at)| cached_user == user && proven_at >= since)
+        self.cold().and_then(|cold| cold.search_proven).is_some_and(|last| self.has_proof(Proof::Search, user, since, last))
+    }
+
+    /// Records that a lookup has proved the user's search permission.
+    pub(crate) fn prove_search(&mut self, user: u64, at: CoarseTime, overflow: &Arc<AccessOverflow>) {
+        if let Some((other, at)) = self.cold_mut().search_proven.replace((user, at)).filter(|(other, _)| *other != user) {
+            self.add_access(Proof::Search.of(other), AccessMask::default(), at, overflow);
+        }
+    }
+
+    /// The ACL, if the user has read it at the source at or after `since`.
+    pub(crate) fn acl(&self, user: u64, since: CoarseTime) -> Option<&Acl> {
+        let (reader, at, acl) = self.cold()?.acl.as_deref()?;
+        self.has_proof(Proof::ReadAcl, user, since, (*reader, *at)).then_some(acl)
+    }
+
+    /// Caches the ACL that a user has read. If it differs from the cached one, all other permissions are dropped.
+    pub(crate) fn set_acl(&mut self, user: u64, acl: Acl, at: CoarseTime, overflow: &Arc<AccessOverflow>) {
+        match self.cold_mut().acl.take().map(|cached| *cached) {
+            Some((.., cached)) if cached != acl => self.clear_access(),
+            Some((other, at, _)) if other != user => {
+                self.add_access(Proof::ReadAcl.of(other), AccessMask::default(), at, overflow);
+            }
+            _ => {}
+        }
+        self.cold_mut().acl = Some(Box::new((user, at, acl)));
+    }
+
+    fn has_proof(&self, proof: Proof, user: u64, since: CoarseTime, (last, last_at): (u64, CoarseTime)) -> bool {
+        if user == last { last_at >= since } else { self.access(proof.of(user), since).is_some() }
     }
 }
 

@@ -10,6 +10,7 @@ use std::{
 
 use forebay_telemetry::panics::permanent;
 use forebay_vfs::Credentials;
+use futures_util::{StreamExt, stream};
 use tokio::{sync::mpsc, time::Instant};
 
 use crate::{
@@ -24,6 +25,8 @@ const SMALL_PIN_DELAY: Duration = Duration::from_millis(250);
 const BATCH_DELAY: Duration = Duration::from_millis(50);
 /// Maximum number of small files waiting to be pinned. Further ones are not pinned.
 const QUEUE_MAX: usize = 64 << 10;
+/// Maximum number of small files that are being pinned at once.
+const CONCURRENT_MAX: usize = 64;
 
 /// Whether the file is open and not pinned yet.
 pub fn needs_pin(server: &Server, key: StateKey) -> bool {
@@ -61,31 +64,54 @@ pub fn on_open(server: &Arc<Server>, node: &ExportObject, user: Credentials, rea
     tokio::spawn(async move { pin_file(&server, &node, &user).await });
 }
 
-async fn pin_small_files(server: Weak<Server>, mut queue: mpsc::Receiver<Opened>) {
-    while let Some(Opened { at, node, user, reads }) = queue.recv().await {
-        if at.elapsed() < SMALL_PIN_DELAY {
-            tokio::time::sleep_until(at + SMALL_PIN_DELAY + BATCH_DELAY).await;
+async fn pin_small_files(server: Weak<Server>, queue: mpsc::Receiver<Opened>) {
+    let due = stream::unfold(queue, |mut queue| async move {
+        let opened = queue.recv().await?;
+        if opened.at.elapsed() < SMALL_PIN_DELAY {
+            tokio::time::sleep_until(opened.at + SMALL_PIN_DELAY + BATCH_DELAY).await;
         }
+        Some((opened, queue))
+    });
+    let server = &server;
+    let pin = |Opened { node, user, reads, .. }| async move {
         if reads {
             node.volume().tell_access(&user, &node.file);
         }
-        pin_file(&server, &node, &user).await;
+        pin_file(server, &node, &user).await;
+    };
+    due.for_each_concurrent(CONCURRENT_MAX, pin).await;
+}
+
+/// Pins a file. Concurrent opens share one OPEN at the source.
+async fn pin_file(server: &Weak<Server>, node: &ExportObject, user: &Credentials) {
+    let Some(pinning) = server.upgrade().filter(|server| lacks_pin(server, node)).map(|server| server.pinning.clone())
+    else {
+        return;
+    };
+    let attempt = || async {
+        pin_as(server, node, user).await;
+        user.clone()
+    };
+    // The source may have refused only the other user.
+    if pinning.share(node.key(), attempt).await != *user {
+        pin_as(server, node, user).await;
     }
 }
 
-async fn pin_file(server: &Weak<Server>, node: &ExportObject, user: &Credentials) {
+fn lacks_pin(server: &Server, node: &ExportObject) -> bool {
     let key = node.key();
-    let needs_pin = |server: &Server, key| {
-        if node.file.is_small() { needs_pin(server, key) } else { server.files.of(key).lacks_pin(key) }
-    };
-    if server.upgrade().is_none_or(|server| !needs_pin(&server, key)) {
+    if node.file.is_small() { needs_pin(server, key) } else { server.files.of(key).lacks_pin(key) }
+}
+
+async fn pin_as(server: &Weak<Server>, node: &ExportObject, user: &Credentials) {
+    if server.upgrade().is_none_or(|server| !lacks_pin(&server, node)) {
         return;
     }
     let pin = node.volume().keep_open(user, &node.file).await;
     if let (Some(server), Some(pin)) = (server.upgrade(), pin) {
         // A concurrent removal may have pinned the file already.
-        if needs_pin(&server, key) {
-            attach(&server, Some((key, pin)));
+        if lacks_pin(&server, node) {
+            attach(&server, Some((node.key(), pin)));
         }
     }
 }
