@@ -1,11 +1,13 @@
 //! The NFSv4 source against a server in this process, through a proxy that delays, cuts, stalls and counts.
 
+mod copy;
 mod methods;
 mod opens;
 mod paths;
 mod proxy;
 mod real;
 mod recovery;
+mod sessions;
 mod slow;
 mod vectors;
 

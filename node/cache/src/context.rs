@@ -20,7 +20,10 @@ pub(crate) enum Miss {
     ReadLink,
     Lookup(Bytes),
     /// An OPEN of the object, or of a name in it.
-    Open { name: Option<Bytes>, may_be_stale: bool },
+    Open {
+        name: Option<Bytes>,
+        may_be_stale: bool,
+    },
 }
 
 pub(crate) struct Context {

@@ -63,7 +63,7 @@ use xxhash_rust::xxh3::xxh3_64;
 pub use self::compat::root::*;
 use self::{
     attributes::AttributeCache, context::Context, counters::CachedCounters, data::DataCache, directory::DirectoryCache,
-    ownership::Standalone, prefetch::Prefetcher, repair::Repair,
+    ownership::Standalone, prefetch::Prefetcher, repair::Repair, single_flight::SingleFlight,
 };
 pub use self::{
     attributes::FileHorizons,
@@ -91,6 +91,8 @@ pub struct CachedSource {
     directories: Arc<DirectoryCache>,
     prefetcher: Arc<Prefetcher>,
     repair: Repair,
+    /// The objects that are being fetched for a peer's prefetch, by key.
+    peer_prefetches: SingleFlight<u128, ()>,
     /// For the requests of peers. `None` on a standalone node.
     cluster: Option<ClusterContext>,
 }
@@ -147,7 +149,16 @@ impl CachedSource {
         let prefetcher =
             Arc::new(Prefetcher::new(context.clone(), attributes.clone(), data.clone(), directories.clone()));
         let repair = Repair::new(context.clone(), attributes.clone());
-        Arc::new(Self { context, attributes, data, directories, prefetcher, repair, cluster })
+        Arc::new(Self {
+            context,
+            attributes,
+            data,
+            directories,
+            prefetcher,
+            repair,
+            peer_prefetches: SingleFlight::default(),
+            cluster,
+        })
     }
 
     pub fn remote(&self) -> &Arc<dyn RemoteSource> {

@@ -30,7 +30,7 @@ pub struct CachedOptions {
 impl Default for CachedOptions {
     fn default() -> Self {
         let policy = Policy::preset(Consistency::default());
-        Self { policy, readahead: 64 << 20, metadata_bytes: 128 << 20, ttl: None, atime: true }
+        Self { policy, readahead: 192 << 20, metadata_bytes: 128 << 20, ttl: None, atime: true }
     }
 }
 

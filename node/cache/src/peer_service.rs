@@ -11,7 +11,7 @@
 use std::{
     collections::HashMap,
     sync::{Arc, Weak},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use async_trait::async_trait;
@@ -53,6 +53,8 @@ use crate::{
 const DATA_MAX: usize = 2 << 20;
 /// The maximum size of a directory page for a peer, in bytes as the source counts them.
 const PAGE_BYTES_MAX: u32 = 512 << 10;
+/// How long a prefetch waits for that of another node.
+const PREFETCH_WAIT: Duration = Duration::from_secs(1);
 
 /// Why a fill for a peer failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -130,7 +132,7 @@ impl CachedSource {
             Grant::Refused(_) => return None,
         };
         // Data that was carried across mutations is older than the attributes. Dentries are carried only with proof.
-        let carried = if file.kind() == FileKind::Regular { state.carried_for() } else { std::time::Duration::ZERO };
+        let carried = if file.kind() == FileKind::Regular { state.carried_for() } else { Duration::ZERO };
         let age =
             state.asked.map_or(0, |validated_at| (now.saturating_duration_since(validated_at) + carried).as_millis());
         Some(AttributeGrant {
@@ -245,9 +247,12 @@ impl CachedSource {
         let options = if is_marked { LookupOptions { read: 0, ..options } } else { options };
         // With ACCESS, only the prefetcher sends batches, or requests data without an open.
         let is_prefetch = is_marked || options.access && (targets.len() > 1 || options.read > 0 && !options.open);
-        if (is_prefetch || targets.len() > 1)
-            && let Err(error) = self.refresh_many(user, &targets, options, is_prefetch).await
-        {
+        let refreshed = match targets.len() {
+            _ if is_prefetch => self.prefetch_once(user, &targets, options).await,
+            0 | 1 => Ok(()),
+            _ => self.refresh_many(user, &targets, options, false).await,
+        };
+        if let Err(error) = refreshed {
             return Response::Seen(targets.iter().map(|_| Err(error)).collect());
         }
         let opening = if options.access && !is_prefetch { Opening::Certain } else { Opening::Possible };
@@ -271,6 +276,40 @@ impl CachedSource {
             }
         }
         Response::Seen(replies)
+    }
+
+    /// As [`CachedSource::refresh_many`], for a prefetch. Nodes whose clients run the same job predict the same objects,
+    /// so those that another node has just requested are checked only after that request.
+    async fn prefetch_once(
+        self: &Arc<Self>,
+        user: &Credentials,
+        targets: &[(LookupTarget, u64)],
+        options: LookupOptions,
+    ) -> Result<(), SourceError> {
+        let (mut own, mut leaders, mut others, mut flights) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        for target in targets {
+            let LookupTarget::Object(id) = &target.0 else { continue };
+            match self.peer_prefetches.join(self.attributes.key_of(id)) {
+                (_, Some(leader)) => {
+                    own.push(target.clone());
+                    leaders.push(leader);
+                }
+                (flight, None) => {
+                    others.push(target.clone());
+                    flights.push(flight);
+                }
+            }
+        }
+        let first = async {
+            let _leaders = leaders;
+            self.refresh_many(user, &own, options, true).await
+        };
+        let later = async {
+            let _ = tokio::time::timeout(PREFETCH_WAIT, futures_util::future::join_all(flights)).await;
+            self.refresh_many(user, &others, options, true).await
+        };
+        let (first, later) = tokio::join!(first, later);
+        first.and(later)
     }
 
     /// Revalidates the objects of a request in a batch, which saves round trips when each is served afterwards. Fails

@@ -471,8 +471,33 @@ impl CachedSource {
         self.end_attributes(mutation, wcc, false).map(drop)
     }
 
-    /// Copies a range on this node, reading from the cache and writing through, so that the data does not cross the
-    /// client's network. The copy may be short. Returns the byte count and the source's write verifier.
+    /// Has the source copy a range of the cached version. `None` if it cannot.
+    async fn copy_at_source(
+        &self,
+        user: &Credentials,
+        (from, offset): (&CachedFile, u64),
+        (to, at): (&CachedFile, u64),
+        length: u64,
+    ) -> Result<Option<(u64, u64)>, SourceError> {
+        let (remote, version) = (&self.context.remote, from.state().last_attributes().cloned());
+        // Within one file, the copy would change the version that its retransmission is checked against.
+        let Some(version) = version.filter(|_| from.key() != to.key() && remote.can_copy(&to.id())) else {
+            return Ok(None);
+        };
+        let mutation = Mutation::begin(self, to);
+        match remote.copy(&for_client(user), (&from.id(), &version, offset), (&to.id(), at), length.min(COPY_MAX)).await
+        {
+            Err(SourceError::UNSUPPORTED) => Ok(None),
+            copied => {
+                let copied = copied?;
+                self.end_attributes(mutation, Ok(copied.changed), false)?;
+                Ok(Some((copied.count.into(), copied.verifier)))
+            }
+        }
+    }
+
+    /// Copies a range at the source, or else on this node, reading from the cache and writing through. The data does not
+    /// cross the client's network. The copy may be short. Returns the byte count and the source's write verifier.
     pub async fn copy(
         self: &Arc<Self>,
         user: &Credentials,
@@ -480,6 +505,11 @@ impl CachedSource {
         (to, at): (&Arc<CachedFile>, u64),
         length: u64,
     ) -> Result<(u64, u64), SourceError> {
+        if length > 0
+            && let Some(copied) = self.copy_at_source(user, (from, offset), (to, at), length).await?
+        {
+            return Ok(copied);
+        }
         let (mut copied, mut verifier) = (0, 0);
         while copied < length.min(COPY_MAX) {
             let count = (length - copied).min(CHUNK - (offset + copied) % CHUNK);

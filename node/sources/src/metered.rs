@@ -18,7 +18,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_telemetry::metrics::Count;
 use forebay_vfs::{
-    NewObject, ObjectId, SeekWhat, SetAttributes, SourceError, SpaceAttributes, XattrSet,
+    FileAttributes, NewObject, ObjectId, SeekWhat, SetAttributes, SourceError, SpaceAttributes, XattrSet,
     acl::{Acl, AclModel},
     referral::Referral,
     remote::{
@@ -447,6 +447,26 @@ impl RemoteSource for MeteredSource {
         length: u64,
     ) -> Result<WccData> {
         self.admitted(by).await?.clone_range(by, from, to, length).await
+    }
+
+    fn can_copy(&self, to: &ObjectId) -> bool {
+        // A budget paces a copy only if that is made of READs and WRITEs.
+        self.sustained_rate().is_none() && self.inner().is_ok_and(|inner| inner.can_copy(to))
+    }
+
+    async fn copy(
+        &self,
+        by: &RequestContext,
+        from: (&ObjectId, &FileAttributes, u64),
+        to: (&ObjectId, u64),
+        length: u64,
+    ) -> Result<Written> {
+        // The source meters a copy as a read and a write.
+        let charge = |bytes| Charge { write: bytes, ..reads(bytes) };
+        self.admit(by, charge(length)).await?;
+        let copied = self.inner()?.copy(by, from, to, length).await;
+        self.settle(charge(length), charge(copied.as_ref().map_or(0, |copied| copied.count.into())));
+        copied
     }
 
     async fn referral(&self, by: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<Referral> {

@@ -62,7 +62,7 @@ pub struct NetworkOptions {
     pub quota: Option<u64>,
     /// TCP connections to the source; `None`: a default that depends on the host.
     pub connections: Option<u32>,
-    /// Maximum calls in flight to the source.
+    /// Maximum calls in flight to the source. Beyond 128, they are added only while its latency stays flat.
     pub slots: u32,
     /// Whether to use TLS to the source.
     pub encrypted: bool,
@@ -83,7 +83,7 @@ impl Default for NetworkOptions {
             metadata: None,
             quota: None,
             connections: None,
-            slots: 128,
+            slots: 1024,
             encrypted: false,
             mount_port: None,
             timeout: Duration::from_secs(10),

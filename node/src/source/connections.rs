@@ -204,11 +204,11 @@ impl Connections {
     }
 }
 
-/// The number of TCP connections to a source. Amazon EFS accepts only one per client.
+/// The number of TCP connections to a source, or 0 for as many as it needs. Amazon EFS accepts only one per client.
 fn connections(host: &str, options: &NetworkOptions) -> usize {
     let host = host.trim_end_matches('.').to_ascii_lowercase();
     let is_efs = host.contains(".efs.") && (host.ends_with(".amazonaws.com") || host.ends_with(".amazonaws.com.cn"));
-    options.connections.unwrap_or(if is_efs { 1 } else { 4 }) as usize
+    options.connections.unwrap_or(u32::from(is_efs)) as usize
 }
 
 pub(crate) fn nfs4_options(server: &Server, options: &NetworkOptions, owner: String) -> Nfs4Options {
@@ -236,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn efs_gets_one_connection_and_others_four() {
+    fn efs_gets_one_connection_and_others_as_many_as_they_need() {
         let options = NetworkOptions::default();
         let default_for = |host| connections(host, &options);
         assert_eq!(default_for("fs-0123456789abcdef0.efs.eu-central-1.amazonaws.com"), 1);
@@ -247,7 +247,7 @@ mod tests {
                 default_for("fs-1.fsx.eu-central-1.amazonaws.com"),
                 default_for("10.0.0.1")
             ),
-            (4, 4, 4)
+            (0, 0, 0)
         );
         let chosen = NetworkOptions { connections: Some(8), ..options };
         assert_eq!(connections("fs-01.efs.eu-central-1.amazonaws.com", &chosen), 8);

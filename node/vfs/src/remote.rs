@@ -548,6 +548,23 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
         Err(SourceError::UNSUPPORTED)
     }
 
+    /// Whether [`RemoteSource::copy`] is worth trying for this target. Sends no request.
+    fn can_copy(&self, _to: &ObjectId) -> bool {
+        false
+    }
+
+    /// Copies at least one byte within the source. `from` is a file, the version that it must have, and an offset.
+    /// `ENOTSUP` if the caller must copy the data itself.
+    async fn copy(
+        &self,
+        _ctx: &RequestContext,
+        _from: (&ObjectId, &FileAttributes, u64),
+        _to: (&ObjectId, u64),
+        _length: u64,
+    ) -> Result<Written, SourceError> {
+        Err(SourceError::UNSUPPORTED)
+    }
+
     /// Where a name leads whose lookup has failed with [`SourceError::MOVED`].
     async fn referral(&self, _ctx: &RequestContext, _dir: &ObjectId, _name: &[u8]) -> Result<Referral, SourceError> {
         Err(SourceError::MOVED)

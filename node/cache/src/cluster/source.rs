@@ -767,6 +767,20 @@ impl RemoteSource for ClusterSource {
         self.mutate(to.0, self.direct.clone_range(ctx, from, to, length), |reply| Some(reply.attributes.clone())).await
     }
 
+    fn can_copy(&self, to: &ObjectId) -> bool {
+        self.direct.can_copy(to)
+    }
+
+    async fn copy(
+        &self,
+        ctx: &RequestContext,
+        from: (&ObjectId, &FileAttributes, u64),
+        to: (&ObjectId, u64),
+        length: u64,
+    ) -> Result<Written> {
+        self.mutate(to.0, self.direct.copy(ctx, from, to, length), |reply| Some(reply.changed.attributes.clone())).await
+    }
+
     async fn referral(&self, ctx: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<Referral> {
         self.direct.referral(ctx, dir, name).await
     }

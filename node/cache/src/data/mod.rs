@@ -40,7 +40,7 @@ const READ_WAIT: Duration = Duration::from_secs(8);
 /// A read of a file that changes constantly bypasses the cache only if that saves at least this many bytes.
 const CHURN_SAVING_MIN: u64 = 64 << 10;
 /// The maximum number of read-ahead chunks in flight for one export.
-const READAHEAD_MAX: u64 = 96;
+const READAHEAD_MAX: u64 = 256;
 /// Read-ahead in flight takes at most `1 / READAHEAD_SHARE` of the RAM for data.
 const READAHEAD_SHARE: u64 = 32;
 /// The lower bound of the read-ahead limit, however little RAM there is.

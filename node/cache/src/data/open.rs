@@ -104,7 +104,8 @@ impl DataCache {
         if state.gone {
             return Err(SourceError::Stale);
         }
-        let (need, read) = (self.freshness_to_open(file, &state, Opening::Certain, began), self.piggyback_len(file, &state));
+        let (need, read) =
+            (self.freshness_to_open(file, &state, Opening::Certain, began), self.piggyback_len(file, &state));
         Ok(if read > 0 || self.attributes.cached_access(user, file, &state, began).is_none() {
             Lack::Piggyback(read)
         } else if self.attributes.is_valid(file, &state, need, began) {

@@ -96,12 +96,15 @@ impl FileState {
         if let Some(mask) = self.access(user, since) {
             return mask.execute;
         }
-        self.cold().and_then(|cold| cold.search_proven).is_some_and(|last| self.has_proof(Proof::Search, user, since, last))
+        self.cold()
+            .and_then(|cold| cold.search_proven)
+            .is_some_and(|last| self.has_proof(Proof::Search, user, since, last))
     }
 
     /// Records that a lookup has proved the user's search permission.
     pub(crate) fn prove_search(&mut self, user: u64, at: CoarseTime, overflow: &Arc<AccessOverflow>) {
-        if let Some((other, at)) = self.cold_mut().search_proven.replace((user, at)).filter(|(other, _)| *other != user) {
+        if let Some((other, at)) = self.cold_mut().search_proven.replace((user, at)).filter(|(other, _)| *other != user)
+        {
             self.add_access(Proof::Search.of(other), AccessMask::default(), at, overflow);
         }
     }

@@ -85,7 +85,7 @@ pub(super) enum ConnectError {
 }
 
 pub(super) fn start(engine: &Arc<Engine>) -> Vec<JoinHandle<()>> {
-    let links = (0..engine.options.connections)
+    let links = (0..engine.scheduler.connections_max())
         .map(|index| tokio::spawn(permanent("a connection to a source", maintain_link(engine.clone(), index))));
     let mut tasks: Vec<_> = links.collect();
     tasks.push(tokio::spawn(permanent("the probe of a source", probe(engine.clone()))));
@@ -102,6 +102,7 @@ async fn sleep_unless_closed(engine: &Engine, delay: Duration) {
 
 /// Maintains the connection at index `index`, and reconnects with backoff.
 async fn maintain_link(engine: Arc<Engine>, index: usize) {
+    engine.closed.run_until_cancelled(engine.scheduler.until_wanted(index)).await;
     let (mut delay, mut last_error) = (RECONNECT_DELAY_MIN, String::new());
     while !engine.closed.is_cancelled() {
         let dialled = tokio::select! {

@@ -38,7 +38,10 @@ use crate::{
         credential,
         deadline::{Outage, guarded, with_deadline, with_watchdog},
         export_share::ExportShare,
+        lanes::Lane,
+        limit::{CALLS_INITIAL, Limit},
         link::{Callback, Link},
+        scheduler::Scheduler,
     },
 };
 
@@ -173,8 +176,7 @@ pub(super) struct Shared {
     links: Mutex<Vec<Option<Arc<Link>>>>,
     link_added: watch::Sender<()>,
     next_xid: AtomicU32,
-    slots: Semaphore,
-    prefetch_slots: Semaphore,
+    pub scheduler: Arc<Scheduler>,
     outage: Outage,
     /// Mutations in flight.
     mutations: AtomicUsize,
@@ -182,10 +184,12 @@ pub(super) struct Shared {
 
 impl Engine {
     /// An engine without connections.
-    pub fn new(mut options: Nfs3Options, counters: Arc<SourceCounters>) -> Arc<Self> {
-        options.connections = options.connections.clamp(1, 16);
-        options.slots = options.slots.clamp(1, 1024);
-        let (links, slots) = (vec![None; options.connections], options.slots);
+    pub fn new(options: Nfs3Options, counters: Arc<SourceCounters>) -> Arc<Self> {
+        let limit = Limit::new(CALLS_INITIAL, options.slots);
+        // NFSv3 has no slots that a server could run out of.
+        let supply = limit.max();
+        let scheduler = Scheduler::new(limit, supply, options.connections);
+        let links = vec![None; scheduler.connections_max()];
         let path = options.path.clone();
         let shared = Arc::new(Shared {
             options,
@@ -201,9 +205,7 @@ impl Engine {
             links: Mutex::new(links),
             link_added: watch::Sender::new(()),
             next_xid: AtomicU32::new(uuid::Uuid::new_v4().as_u128() as u32),
-            slots: Semaphore::new(slots),
-            // Read-ahead leaves a quarter of the slots for client requests.
-            prefetch_slots: Semaphore::new((slots * 3 / 4).max(1)),
+            scheduler,
             // The source counts as down until it first responds.
             outage: Outage::new(),
             mutations: AtomicUsize::new(0),
@@ -308,14 +310,14 @@ impl Engine {
         self.links.lock().iter().flatten().filter(|link| !link.closed.is_cancelled()).cloned().collect()
     }
 
-    /// The least loaded connection. Waits if there is none.
-    async fn link(&self) -> Result<Arc<Link>, SourceError> {
+    /// The connection for a call. Waits if there is none.
+    async fn link(&self, lane: Lane) -> Result<Arc<Link>, SourceError> {
         let mut link_added = self.link_added.subscribe();
         loop {
             if self.closed.is_cancelled() {
                 return Err(SourceError::Unavailable);
             }
-            if let Some(link) = self.links().into_iter().min_by_key(|link| link.load()) {
+            if let Some(link) = self.scheduler.choose(&self.links(), lane) {
                 return Ok(link);
             }
             tokio::select! {
@@ -419,21 +421,13 @@ impl Engine {
         arguments: &P::Arguments,
         queued: &mut Option<Instant>,
     ) -> Result<(Bytes, bool), SourceError> {
-        let closed = |_| SourceError::Unavailable;
-        let _prefetch = match request.is_prefetch {
-            true => Some((
-                self.share.prefetch_slot(self.options.slots * 3 / 4).await,
-                self.prefetch_slots.acquire().await.map_err(closed)?,
-            )),
-            false => None,
-        };
-        let _share = self.share.slot(self.options.slots).await;
-        let _slot = self.slots.acquire().await.map_err(closed)?;
+        let class = self.share.class(request.kind, request.payload, request.is_prefetch);
+        let admitted = self.scheduler.admit(class).await;
         let xid = self.next_xid.fetch_add(1, Ordering::Relaxed);
         let _mutation = request.kind.is_mutation().then(|| MutationGuard::begin(&self.mutations));
         let mut sends = 0_u32;
         loop {
-            let link = self.link().await?;
+            let link = self.link(class.lane).await?;
             let build = |xid| call_record::<P>(xid, &request.credential, arguments);
             let permit = Permit::current().filter(|_| request.kind.is_mutation());
             let Ok(reply) = link.send_as(xid, permit, SMALL_CALL_BYTES + request.payload, build).await else {
@@ -447,6 +441,7 @@ impl Engine {
                 continue;
             };
             self.counters.replied(request.kind, sent.elapsed());
+            admitted.replied(sent.elapsed());
             if self.is_down() && (self.path.is_empty() || self.root.borrow().is_some()) {
                 self.set_down(false);
             }

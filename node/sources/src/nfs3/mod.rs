@@ -42,7 +42,7 @@ pub struct Nfs3Options {
     pub mount_port: Option<u16>,
     /// Absolute path of the source's root, as the server exports it.
     pub path: String,
-    /// TCP connections, 1 to 16.
+    /// TCP connections, 1 to 16. With 0 there are five, and more if transfers need them.
     pub connections: usize,
     /// Maximum calls in flight, 1 to 1024.
     pub slots: usize,

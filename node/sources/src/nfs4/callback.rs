@@ -132,7 +132,7 @@ fn run(engine: &Engine, op: CallbackOp, recalled: &mut Vec<CbRecallArgs>) -> (Ca
         CallbackOp::RecallAny(_) => (CallbackReply::RecallAny(Ok(())), Status::Ok),
         CallbackOp::RecallSlot(args) => {
             if let Some(session) = engine.session.borrow().as_ref() {
-                session.set_target(args.target_highest_slot);
+                session.set_target(session.id, args.target_highest_slot);
             }
             (CallbackReply::RecallSlot(Ok(())), Status::Ok)
         }

@@ -21,6 +21,7 @@ use forebay_proto::{
     },
     xdr::List,
 };
+use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
@@ -35,13 +36,18 @@ pub(super) use crate::rpc::backoff::{RECONNECT_DELAY_MAX, RECONNECT_DELAY_MIN, j
 use crate::{
     counters::Kind,
     resolve,
-    rpc::tls::{self, ConnectParams},
+    rpc::{
+        lanes::Lane,
+        tls::{self, ConnectParams},
+    },
 };
 
 /// Room in a record around the largest payload.
 const FRAME_OVERHEAD: u32 = 8 << 10;
 /// Maximum size of a reply in the server's reply cache: a mutation's result with attributes.
 const CACHED_REPLY_MAX: u32 = 4 << 10;
+/// The most slots that are requested for one session.
+const SLOTS_MAX: u32 = 128;
 /// How long a new session waits for calls of the old one that the source is still executing.
 const DESTROY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connect timeout per address.
@@ -55,13 +61,15 @@ pub(super) struct Client {
     pub(super) id: Option<ClientId>,
     /// `csa_sequence` of the next CREATE_SESSION.
     pub(super) sequence: u32,
-    /// The last session that was created.
-    session: Option<SessionId>,
+    /// The last CREATE_SESSION has failed. Servers differ in whether that consumes its sequence ID.
+    is_sequence_in_doubt: bool,
+    /// The last session that was established, and those that were added to it.
+    sessions: Vec<SessionId>,
 }
 
 impl Client {
     pub(super) fn new(verifier: Verifier) -> Self {
-        Self { verifier, minor_version: None, id: None, sequence: 0, session: None }
+        Self { verifier, minor_version: None, id: None, sequence: 0, is_sequence_in_doubt: false, sessions: Vec::new() }
     }
 }
 
@@ -92,12 +100,12 @@ pub(super) async fn dial_with(
     Err(failed.unwrap_or_else(|| io::ErrorKind::NotFound.into()).into())
 }
 
-/// Sends one operation without SEQUENCE during shutdown. An error is only logged.
+/// Sends one operation without SEQUENCE that releases state. An error is only logged.
 pub(super) async fn send_final(engine: &Engine, session: &Session, op: Op) {
     if let Some(link) = session.links().first()
         && let Err(error) = call_sessionless(engine, link, session.minor_version, op).await
     {
-        tracing::debug!(%error, "cannot release state at the source during shutdown");
+        tracing::debug!(%error, "cannot release state at the source");
     }
 }
 
@@ -126,24 +134,22 @@ async fn establish_on(
     let confirmed = exchanged.flags & forebay_proto::nfs4::exchange_id::CONFIRMED_R != 0;
     let is_known = confirmed && before == Some(exchanged.clientid);
     if !is_known {
-        client.sequence = exchanged.sequence;
+        (client.sequence, client.is_sequence_in_doubt) = (exchanged.sequence, false);
+        client.sessions.clear();
     }
     client.id = Some(exchanged.clientid);
-    if let Some(old) = client.session.filter(|_| is_known) {
-        destroy_old_session(engine, link, client.minor_version.unwrap_or(1), old).await?;
-    }
+    let minor_version = client.minor_version.unwrap_or(1);
+    try_join_all(client.sessions.iter().map(|old| destroy_old_session(engine, link, minor_version, *old))).await?;
     engine.back.reset();
     let clientid = exchanged.clientid;
-    let mut created = create_session(engine, client, link, clientid, flags::CONN_BACK_CHAN).await?;
-    client.session = Some(created.session);
+    let mut created =
+        create_session(engine, client, link, clientid, (flags::CONN_BACK_CHAN, engine.options.slots)).await?;
+    client.sessions = vec![created.session];
     // A server may grant more than was requested, which this client is not sized for.
     created.fore.max_request_size = created.fore.max_request_size.min(IO_MAX + FRAME_OVERHEAD);
     created.fore.max_response_size = created.fore.max_response_size.min(IO_MAX + FRAME_OVERHEAD);
     created.fore.max_operations = created.fore.max_operations.min(engine.options.operations);
-    client.sequence = client.sequence.wrapping_add(1);
     let info = ServerInfo { lease: 30, max_read: IO_MAX, max_write: IO_MAX, is_of_export: false };
-    let minor_version = client.minor_version.unwrap_or(1);
-    let connections = engine.options.connections.clamp(1, 16);
     let session = Session::new(
         created.session,
         origin,
@@ -151,7 +157,7 @@ async fn establish_on(
         created.fore,
         info,
         engine.operations_cap.clone(),
-        connections,
+        (engine.options.slots as usize, engine.options.connections),
     );
     session.mark_verified(link.peer);
     session.install(0, link);
@@ -173,6 +179,31 @@ async fn establish_on(
         "session established with the source"
     );
     Ok(session)
+}
+
+/// Adds up to `slots` slots to a session, by creating another for the same client ID. A fence therefore destroys both.
+pub(super) async fn add_session(
+    engine: &Engine,
+    client: &mut Client,
+    session: &Session,
+    slots: usize,
+) -> Result<(), ConnectError> {
+    let link = session.link(Lane::Small).await.map_err(|_| ConnectError::Closed)?;
+    let slots = u32::try_from(slots).unwrap_or(SLOTS_MAX);
+    let CreateSessionOk { session: id, fore, .. } =
+        create_session(engine, client, &link, session.clientid, (0, slots)).await?;
+    // Calls are built for the limits of the first session, and may be sent on any.
+    let limits = |fore: &ChannelAttributes| {
+        [fore.max_request_size, fore.max_response_size, fore.max_response_size_cached, fore.max_operations]
+    };
+    if limits(&fore).into_iter().zip(limits(&session.fore)).any(|(added, first)| added < first) {
+        send_final(engine, session, Op::DestroySession(DestroySessionArgs { session: id })).await;
+        return Err(ConnectError::Status { operation: "CREATE_SESSION", status: Status::TooSmall });
+    }
+    client.sessions.push(id);
+    let slots = session.add_slots(id, fore.max_requests);
+    tracing::info!(peer = %link.peer, sessions = client.sessions.len(), slots, "session added at the source");
+    Ok(())
 }
 
 /// Destroys the previous session, so that its calls cannot be executed after their retransmissions in the new one.
@@ -261,7 +292,7 @@ pub(super) async fn create_session(
     client: &mut Client,
     link: &Link,
     clientid: ClientId,
-    flags: u32,
+    (flags, slots): (u32, u32),
 ) -> Result<CreateSessionOk, ConnectError> {
     let io = engine.options.io_max.clamp(4096, IO_MAX);
     let fore = ChannelAttributes {
@@ -270,7 +301,7 @@ pub(super) async fn create_session(
         max_response_size: io + FRAME_OVERHEAD,
         max_response_size_cached: CACHED_REPLY_MAX,
         max_operations: engine.options.operations.clamp(8, OPERATIONS_MAX),
-        max_requests: engine.options.slots.clamp(1, 128),
+        max_requests: slots.clamp(1, SLOTS_MAX),
         rdma_ird: List::default(),
     };
     let back = ChannelAttributes {
@@ -292,16 +323,27 @@ pub(super) async fn create_session(
         callback_security: List::new(security).unwrap_or_default(),
     };
     let minor_version = client.minor_version.unwrap_or(1);
-    match call_sessionless(engine, link, minor_version, Op::CreateSession(args)).await {
-        Ok(OpReply::CreateSession(Ok(created))) => Ok(created),
-        Ok(_) => Err(ConnectError::Status { operation: "CREATE_SESSION", status: Status::ServerFault }),
-        Err(ConnectError::Status { status: Status::SeqMisordered, operation }) => {
-            // Client and server disagree on the sequence ID. A new verifier starts a new client record.
-            client.verifier = uuid::Uuid::new_v4().as_u64_pair().0.to_be_bytes();
-            Err(ConnectError::Status { status: Status::SeqMisordered, operation })
+    // The higher sequence ID goes first, because a consumed one would only return the failure again.
+    let was_in_doubt = std::mem::replace(&mut client.is_sequence_in_doubt, true);
+    for sequence in was_in_doubt.then_some(args.sequence.wrapping_add(1)).into_iter().chain([args.sequence]) {
+        let op = Op::CreateSession(CreateSessionArgs { sequence, ..args.clone() });
+        match call_sessionless(engine, link, minor_version, op).await {
+            Ok(OpReply::CreateSession(Ok(created))) => {
+                (client.sequence, client.is_sequence_in_doubt) = (sequence.wrapping_add(1), false);
+                return Ok(created);
+            }
+            Ok(_) => return Err(ConnectError::Status { operation: "CREATE_SESSION", status: Status::ServerFault }),
+            Err(ConnectError::Status { status: Status::SeqMisordered, .. }) => {}
+            Err(error @ ConnectError::Status { .. }) => {
+                client.sequence = sequence;
+                return Err(error);
+            }
+            Err(error) => return Err(error),
         }
-        Err(error) => Err(error),
     }
+    // Client and server disagree on the sequence ID. A new verifier starts a new client record.
+    client.verifier = uuid::Uuid::new_v4().as_u64_pair().0.to_be_bytes();
+    Err(ConnectError::Status { status: Status::SeqMisordered, operation: "CREATE_SESSION" })
 }
 
 /// Prepares a new session: reclaims opens, sends RECLAIM_COMPLETE, and fetches the server's limits.

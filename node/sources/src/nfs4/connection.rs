@@ -55,8 +55,9 @@ impl Nfs4Connection {
         let release = async {
             let Some(session) = session else { return };
             self.engine.opens.close_all(&self.engine).await;
-            let destroy = Op::DestroySession(DestroySessionArgs { session: session.id });
-            connect::send_final(&self.engine, &session, destroy).await;
+            let destroy = |id| Op::DestroySession(DestroySessionArgs { session: id });
+            let all = session.ids().into_iter().map(|id| connect::send_final(&self.engine, &session, destroy(id)));
+            futures_util::future::join_all(all).await;
             let destroy = Op::DestroyClientid(DestroyClientidArgs { clientid: session.clientid });
             connect::send_final(&self.engine, &session, destroy).await;
         };

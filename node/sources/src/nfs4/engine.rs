@@ -436,12 +436,8 @@ impl Engine {
 
     /// Sends the call on one slot, and retransmits it until its outcome is known or the session is lost.
     async fn attempt(&self, session: &Arc<Session>, request: &Request, resent: bool, start: Instant) -> Attempt {
-        let _prefetch_share = match request.is_prefetch {
-            true => self.share.prefetch_slot(session.slot_count() / 2).await,
-            false => None,
-        };
-        let share = self.share.slot(session.slot_count());
-        let Ok(mut ticket) = session.acquire_slot(request.is_prefetch, share).await else {
+        let class = self.share.class(request.kind, request.payload, request.is_prefetch);
+        let Ok(mut ticket) = session.acquire_slot(class).await else {
             return Attempt::Lost { unknown: false };
         };
         let mut ops = Vec::with_capacity(request.ops.len() + 1);
@@ -451,7 +447,7 @@ impl Engine {
         // Whether the server may have run it, and the reply was lost.
         let mut unknown = false;
         loop {
-            let Ok(link) = session.link().await else { return Attempt::Lost { unknown } };
+            let Ok(link) = session.link(class.lane).await else { return Attempt::Lost { unknown } };
             let build = |xid| compound_record(xid, &request.credential, session.minor_version, &ops);
             let permit = Permit::current().filter(|_| request.is_mutation);
             let Ok(reply) = link.send_with(permit, SMALL_CALL_BYTES + request.payload, build).await else { continue };
@@ -474,6 +470,7 @@ impl Engine {
             match sequence_outcome::classify(record, unknown) {
                 SequenceOutcome::Done { sequence, replies } => {
                     self.on_sequence(session, &sequence);
+                    ticket.replied(sent.elapsed());
                     ticket.done(true);
                     return Attempt::Done(replies, length);
                 }
@@ -483,7 +480,7 @@ impl Engine {
                 }
                 SequenceOutcome::Bind => {
                     backoff.wait().await;
-                    if !bind(self, session, &link, false).await {
+                    if !bind(self, (session, ticket.taken.session), &link, false).await {
                         link.closed.cancel();
                     }
                 }
@@ -491,7 +488,7 @@ impl Engine {
                     ticket.done(true);
                     return Attempt::Resend;
                 }
-                SequenceOutcome::UnknownSession if session.reject_link(&link) => {
+                SequenceOutcome::UnknownSession if session.blames_link(ticket.taken.session, &link) => {
                     tracing::debug!(peer = %link.peer, "the server on this connection does not know the session");
                     self.counters.retried(request.kind);
                 }
@@ -523,7 +520,7 @@ impl Engine {
 
     /// Processes a SEQUENCE result: records the lease renewal, and passes status flags to the background task.
     fn on_sequence(&self, session: &Session, reply: &SequenceOk) {
-        session.set_target(reply.target_highest_slot);
+        session.set_target(reply.session, reply.target_highest_slot);
         let flags = reply.status_flags;
         let now = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.renewed_ms.store(now, Ordering::Relaxed);
@@ -562,13 +559,13 @@ pub(super) async fn call_sessionless(
 }
 
 /// Sends BIND_CONN_TO_SESSION and returns whether the connection may be used. Also detects a lost session.
-pub(super) async fn bind(engine: &Engine, session: &Arc<Session>, link: &Link, back: bool) -> bool {
+pub(super) async fn bind(engine: &Engine, (session, id): (&Arc<Session>, SessionId), link: &Link, back: bool) -> bool {
     let direction = if back { ChannelFromClient::ForeOrBoth } else { ChannelFromClient::Fore };
-    let op = Op::BindConnToSession(BindConnArgs { session: session.id, direction, use_rdma: false });
+    let op = Op::BindConnToSession(BindConnArgs { session: id, direction, use_rdma: false });
     match call_sessionless(engine, link, session.minor_version, op).await {
         Ok(_) => true,
         Err(ConnectError::Status { status: Status::BadSession | Status::DeadSession, .. }) => {
-            if !session.reject_link(link) {
+            if !session.blames_link(id, link) {
                 engine.mark_lost(session);
             }
             false

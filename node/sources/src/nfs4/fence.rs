@@ -91,7 +91,7 @@ async fn fence_owner(engine: &Engine, link: &Link, owner: &str) -> Result<(), Co
     let exchanged = exchange(engine, link, MINOR_VERSION, &arguments(0)).await?;
     client.sequence = exchanged.sequence;
     // Without a back channel, which could displace that of this node's own session.
-    let session = create_session(engine, &mut client, link, exchanged.clientid, 0).await?.session;
+    let session = create_session(engine, &mut client, link, exchanged.clientid, (0, 1)).await?.session;
     // The node is fenced now. What this leaves behind would expire with its lease.
     let _ = call_sessionless(engine, link, MINOR_VERSION, Op::DestroySession(DestroySessionArgs { session })).await;
     let destroy = Op::DestroyClientid(DestroyClientidArgs { clientid: exchanged.clientid });

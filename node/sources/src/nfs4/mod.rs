@@ -1,6 +1,6 @@
 //! The NFSv4.1 and NFSv4.2 source: `nfs://host[:port]/path`.
 //!
-//! This is an RFC 8881 client with one session over several connections. It caches neither data nor attributes. The
+//! This is an RFC 8881 client whose sessions share several connections. It caches neither data nor attributes. The
 //! source can be created while the server is unreachable. Each call carries its user's credentials, except that session
 //! and lease operations always use the machine's. Mutations run exactly once as far as the protocol allows.
 
@@ -11,6 +11,7 @@ mod callback;
 mod clone;
 mod connect;
 mod connection;
+mod copy;
 mod data;
 mod engine;
 pub(crate) mod errors;
@@ -59,9 +60,9 @@ pub struct Nfs4Options {
     pub port: u16,
     /// Absolute path of the source's root on the server.
     pub path: String,
-    /// TCP connections, 1 to 16.
+    /// TCP connections, 1 to 16. With 0 there are five, and more if transfers need them.
     pub connections: usize,
-    /// Slots to ask for, at most 128.
+    /// The most calls in flight, up to 1,024. Sessions are added as they are needed, each with at most 128 slots.
     pub slots: u32,
     /// Operations in one COMPOUND to ask for, at most 256.
     pub operations: u32,
@@ -136,6 +137,7 @@ enum Optional {
     Allocate,
     Deallocate,
     Clone,
+    Copy,
     Xattr,
     Quota,
 }

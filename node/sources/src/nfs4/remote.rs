@@ -48,6 +48,20 @@ remote_source!(Nfs4Source {
         self.clone_into(by, from, to, length).await
     }
 
+    fn can_copy(&self, to: &ObjectId) -> bool {
+        self.may_copy(to)
+    }
+
+    async fn copy(
+        &self,
+        by: &RequestContext,
+        from: (&ObjectId, &forebay_vfs::FileAttributes, u64),
+        to: (&ObjectId, u64),
+        length: u64,
+    ) -> Result<Written, SourceError> {
+        self.copy_into(by, from, to, length).await
+    }
+
     async fn keep_open(&self, by: &RequestContext, file: &ObjectId) -> Result<Option<Box<dyn OpenPin>>, SourceError> {
         let key = Self::key(by, file, open::ACCESS_READ);
         let held = self.engine.with_deadline(async { Ok(self.engine.opens.hold(&self.engine, key).await?) }).await?;

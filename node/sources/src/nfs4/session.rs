@@ -1,4 +1,5 @@
-//! One session with a source: its slots, connections and negotiated limits.
+//! A session with a source: its slots, connections and negotiated limits. Sessions that are added for more slots are part
+//! of the first: they have its connections and limits, and are lost with it.
 //!
 //! The slot of an abandoned call is not reused until its sequence ID is known again. A dead session stays dead.
 
@@ -24,13 +25,18 @@ use forebay_proto::{
     },
 };
 use parking_lot::Mutex;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::{
     link::Link,
-    slots::{Permits, SlotUse, Slots},
+    slots::{SlotUse, Slots},
     wire,
+};
+use crate::rpc::{
+    lanes::Lane,
+    limit::Limit,
+    scheduler::{Class, Permit, Scheduler},
 };
 
 /// Room for everything in a call around its payload.
@@ -95,9 +101,7 @@ pub(super) struct Session {
     /// Cancelled when the session is lost or closed.
     pub dead: CancellationToken,
     slots: Mutex<Slots>,
-    free: Semaphore,
-    /// Limits read-ahead to half of the slots.
-    prefetch_slots: Arc<Semaphore>,
+    pub scheduler: Arc<Scheduler>,
     links: Mutex<Vec<Option<Arc<Link>>>>,
     linked: Notify,
 }
@@ -111,9 +115,11 @@ impl Session {
         fore: ChannelAttributes,
         info: ServerInfo,
         cap: Arc<AtomicUsize>,
-        connections: usize,
+        (calls_max, connections): (usize, usize),
     ) -> Arc<Self> {
-        let slots = fore.max_requests.clamp(1, 1024) as usize;
+        let mut slots = Slots::default();
+        slots.add(id, fore.max_requests);
+        let scheduler = Scheduler::new(Limit::new(slots.usable(), calls_max), slots.usable(), connections);
         Arc::new(Self {
             id,
             clientid: exchange.reply.clientid,
@@ -124,10 +130,9 @@ impl Session {
             info: Mutex::new(info),
             cap,
             dead: CancellationToken::new(),
-            slots: Mutex::new(Slots::new(slots)),
-            free: Semaphore::new(slots),
-            prefetch_slots: Arc::new(Semaphore::new((slots / 2).max(1))),
-            links: Mutex::new(vec![None; connections]),
+            slots: Mutex::new(slots),
+            links: Mutex::new(vec![None; scheduler.connections_max()]),
+            scheduler,
             linked: Notify::new(),
         })
     }
@@ -190,16 +195,29 @@ impl Session {
             (limit(info.max_read, attributes.max_read), limit(info.max_write, attributes.max_write));
     }
 
-    /// Slots granted.
-    pub fn slot_count(&self) -> usize {
-        self.slots.lock().len()
+    /// Adds the slots of a further session. Returns the number that may now be used.
+    pub fn add_slots(&self, id: SessionId, granted: u32) -> usize {
+        let mut slots = self.slots.lock();
+        slots.add(id, granted);
+        self.scheduler.set_supply(slots.usable());
+        slots.usable()
+    }
+
+    /// The IDs of this session and of those that were added to it.
+    pub fn ids(&self) -> Vec<SessionId> {
+        self.slots.lock().sessions()
+    }
+
+    /// Whether the server has asked for fewer slots than it granted.
+    pub fn is_throttled(&self) -> bool {
+        self.slots.lock().is_throttled()
     }
 
     /// Maximum concurrent COMPOUNDs of one batch. Reads get more, because each needs a COMPOUND of its own and a batch
     /// should take one round trip.
     pub fn batch_concurrency(&self, reads: bool) -> usize {
         let max = if reads { 64 } else { 16 };
-        (self.slot_count() / 2).clamp(1, max)
+        (self.scheduler.capacity() / 2).clamp(1, max)
     }
 
     /// Installs a connection at index `index`. It is closed when the session ends.
@@ -218,8 +236,8 @@ impl Session {
         self.links.lock().iter().flatten().filter(|link| !link.closed.is_cancelled()).cloned().collect()
     }
 
-    /// The connection with the fewest bytes in flight. Waits if there is none.
-    pub async fn link(&self) -> Result<Arc<Link>, Dead> {
+    /// The connection for a call. Waits if there is none.
+    pub async fn link(&self, lane: Lane) -> Result<Arc<Link>, Dead> {
         loop {
             let linked = self.linked.notified();
             tokio::pin!(linked);
@@ -228,7 +246,7 @@ impl Session {
             if self.dead.is_cancelled() {
                 return Err(Dead);
             }
-            if let Some(link) = self.links().into_iter().min_by_key(|link| link.load()) {
+            if let Some(link) = self.scheduler.choose(&self.links(), lane) {
                 return Ok(link);
             }
             tokio::select! {
@@ -248,8 +266,12 @@ impl Session {
         self.verified.lock().push(address);
     }
 
-    /// Closes a connection whose server does not know the session. Returns whether another working connection remains.
-    pub fn reject_link(&self, link: &Link) -> bool {
+    /// Closes a connection whose server does not know the session `id`. Returns whether another working connection
+    /// remains. The loss of an added session is never the connection's fault: calls of the first would keep it working.
+    pub fn blames_link(&self, id: SessionId, link: &Link) -> bool {
+        if id != self.id {
+            return false;
+        }
         link.closed.cancel();
         self.verified.lock().retain(|address| *address != link.peer);
         self.links().iter().any(|other| other.has_received())
@@ -261,53 +283,34 @@ impl Session {
         self.links.lock().iter().flatten().for_each(|link| link.closed.cancel());
     }
 
-    /// Acquires a slot for one call, after `share` has admitted it.
-    pub async fn acquire_slot(
-        self: &Arc<Self>,
-        is_prefetch: bool,
-        share: impl Future<Output = Option<OwnedSemaphorePermit>>,
-    ) -> Result<SlotGuard, Dead> {
-        let acquire = async {
-            let prefetch = if is_prefetch { self.prefetch_slots.clone().acquire_owned().await.ok() } else { None };
-            (prefetch, share.await, self.free.acquire().await)
-        };
-        let (prefetch, share, permit) = tokio::select! {
+    /// Acquires a slot for one call.
+    pub async fn acquire_slot(self: &Arc<Self>, class: Class) -> Result<SlotGuard, Dead> {
+        let permit = tokio::select! {
             biased;
             () = self.dead.cancelled() => return Err(Dead),
-            taken = acquire => taken,
+            permit = self.scheduler.admit(class) => permit,
         };
-        permit.map_err(|_| Dead)?.forget();
         let taken = self.slots.lock().take().ok_or(Dead)?;
-        Ok(SlotGuard { session: self.clone(), taken, sent: None, done: false, _prefetch: prefetch, share })
-    }
-
-    fn adjust_permits(&self, change: Permits) {
-        match change {
-            Permits::Keep => {}
-            Permits::Add(more) => self.free.add_permits(more),
-            Permits::Forget(wanted) => {
-                let got = self.free.forget_permits(wanted);
-                self.slots.lock().record_forgotten(wanted, got);
-            }
-        }
+        Ok(SlotGuard { session: self.clone(), taken, sent: None, done: false, permit: Some(permit) })
     }
 
     fn release(&self, taken: SlotUse, advanced: bool) {
-        let change = self.slots.lock().release(taken, advanced);
-        self.adjust_permits(change);
+        self.slots.lock().release(taken, advanced);
     }
 
-    /// Applies the server's target for the highest slot ID.
-    pub fn set_target(&self, highest: u32) {
-        let change = self.slots.lock().set_target(highest);
-        self.adjust_permits(change);
+    /// Applies the server's target for the highest slot ID of the session `id`.
+    pub fn set_target(&self, id: SessionId, highest: u32) {
+        let mut slots = self.slots.lock();
+        if slots.set_target(id, highest) {
+            self.scheduler.set_supply(slots.usable());
+        }
     }
 
     /// Builds the SEQUENCE operation for a slot.
     pub fn sequence(&self, taken: SlotUse, cache_this: bool) -> Op {
-        let highest_slot = self.slots.lock().highest_busy().max(taken.slot);
+        let highest_slot = self.slots.lock().highest_busy(taken.session).max(taken.slot);
         Op::Sequence(SequenceArgs {
-            session: self.id,
+            session: taken.session,
             sequence: taken.sequence,
             slot: taken.slot,
             highest_slot,
@@ -336,9 +339,8 @@ pub(super) struct SlotGuard {
     /// `None` until the call is sent, then the receiver of the pending reply, if any.
     sent: Option<Option<oneshot::Receiver<Bytes>>>,
     done: bool,
-    _prefetch: Option<OwnedSemaphorePermit>,
-    /// The slot counts against its export until it is free again.
-    share: Option<OwnedSemaphorePermit>,
+    /// The slot counts as a call in flight until it is free again.
+    permit: Option<Permit>,
 }
 
 impl SlotGuard {
@@ -353,6 +355,11 @@ impl SlotGuard {
         let reply = receiver.as_mut()?.await.ok();
         *receiver = None;
         reply
+    }
+
+    /// Records the time from sending the call to its reply.
+    pub fn replied(&self, latency: Duration) {
+        self.permit.iter().for_each(|permit| permit.replied(latency));
     }
 
     /// Releases the slot. `advanced`: the server has consumed the sequence ID.
@@ -374,10 +381,10 @@ impl Drop for SlotGuard {
         let (session, taken) = (self.session.clone(), self.taken);
         // Outside of a runtime nothing will be sent any more.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            let share = self.share.take();
+            let permit = self.permit.take();
             runtime.spawn(async move {
                 recover_slot(session, taken, waiting).await;
-                drop(share);
+                drop(permit);
             });
         }
     }
@@ -426,14 +433,14 @@ async fn recover_slot(session: Arc<Session>, taken: SlotUse, waiting: Option<one
 }
 
 async fn probe_slot(session: &Arc<Session>, taken: SlotUse) -> Option<Result<SequenceOk, Status>> {
-    let link = session.link().await.ok()?;
+    let link = session.link(Lane::Small).await.ok()?;
     let ops = [session.sequence(taken, false)];
     let credential = wire::machine_credential("forebay");
     let minor = session.minor_version;
     let reply = link.send(256, |xid| forebay_client::compound_record(xid, &credential, minor, &ops)).await.ok()?;
     let record = tokio::time::timeout(SLOT_PROBE_DELAY, reply).await.ok()?.ok()?;
     match wire::sequence_result(record) {
-        Some(Err(Status::BadSession)) if session.reject_link(&link) => None,
+        Some(Err(Status::BadSession)) if session.blames_link(taken.session, &link) => None,
         result => result,
     }
 }

@@ -1,4 +1,5 @@
-//! Background tasks of a session: they reconnect, renew the lease, handle status flags, and replace a lost session.
+//! Background tasks of a session: they reconnect, renew the lease, handle status flags, add sessions, and replace a
+//! lost one.
 //!
 //! The tasks of a session end before the next is created, but are not awaited when the source is closed.
 
@@ -13,7 +14,8 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     connect::{
-        Client, RECONNECT_DELAY_MAX, RECONNECT_DELAY_MIN, dial, establish, is_same_server, jittered, reclaim_complete,
+        Client, RECONNECT_DELAY_MAX, RECONNECT_DELAY_MIN, add_session, dial, establish, is_same_server, jittered,
+        reclaim_complete,
     },
     engine::{Engine, Request, bind},
     link::Link,
@@ -23,6 +25,10 @@ use crate::counters::Kind;
 
 /// Minimum interval between reactions to SEQUENCE status flags.
 const FLAG_INTERVAL: Duration = Duration::from_secs(5);
+/// Each session takes memory for its reply cache at the server.
+const SESSIONS_MAX: usize = 16;
+/// The longest pause after a failure to add one.
+const ADD_DELAY_MAX: Duration = Duration::from_secs(3_600);
 
 /// Makes sessions until the source is closed.
 pub(super) async fn run(engine: Arc<Engine>) {
@@ -38,7 +44,7 @@ pub(super) async fn run(engine: Arc<Engine>) {
                 (delay, last_error) = (RECONNECT_DELAY_MIN, String::new());
                 engine.set_down(false);
                 engine.session.send_replace(Some(session.clone()));
-                monitor(&engine, &session).await;
+                monitor(&engine, &mut client, &session).await;
                 engine.mark_lost(&session);
             }
             Err(error) => {
@@ -65,8 +71,8 @@ pub(super) async fn run(engine: Arc<Engine>) {
 }
 
 /// Runs a session's maintenance tasks until it is lost.
-pub(super) async fn monitor(engine: &Arc<Engine>, session: &Arc<Session>) {
-    let tasks: Vec<_> = (0..engine.options.connections.clamp(1, 16))
+async fn monitor(engine: &Arc<Engine>, client: &mut Client, session: &Arc<Session>) {
+    let tasks: Vec<_> = (0..session.scheduler.connections_max())
         .map(|index| {
             tokio::spawn(permanent("a connection to a source", maintain_link(engine.clone(), session.clone(), index)))
         })
@@ -74,6 +80,7 @@ pub(super) async fn monitor(engine: &Arc<Engine>, session: &Arc<Session>) {
     tokio::select! {
         () = renew(engine, session) => {}
         () = handle_flags(engine, session) => {}
+        () = add_sessions(engine, client, session) => {}
         () = engine.opens.close_idle(engine) => {}
         () = session.dead.cancelled() => {}
         () = engine.closed.cancelled() => {}
@@ -88,6 +95,7 @@ pub(super) async fn monitor(engine: &Arc<Engine>, session: &Arc<Session>) {
 
 /// Maintains the session's connection at index `index`, and reconnects with backoff.
 async fn maintain_link(engine: Arc<Engine>, session: Arc<Session>, index: usize) {
+    session.dead.run_until_cancelled(session.scheduler.until_wanted(index)).await;
     let mut delay = RECONNECT_DELAY_MIN;
     let mut current = session.links().into_iter().next().filter(|_| index == 0);
     while !session.dead.is_cancelled() {
@@ -148,7 +156,7 @@ async fn dial_into(engine: &Arc<Engine>, session: &Arc<Session>, index: usize) -
     };
     match trunked {
         // The first one carries the back channel too; the others are bound by use (RFC 8881 §2.10.3.1).
-        Ok(link) if index > 0 || bind(engine, session, &link, true).await => {
+        Ok(link) if index > 0 || bind(engine, (session, session.id), &link, true).await => {
             session.install(index, &link);
             return Some(link);
         }
@@ -156,6 +164,23 @@ async fn dial_into(engine: &Arc<Engine>, session: &Arc<Session>, index: usize) -
         Err(error) => tracing::debug!(%error, index, "cannot connect to the source"),
     }
     None
+}
+
+/// Adds sessions while the scheduler lacks slots. Never returns.
+async fn add_sessions(engine: &Engine, client: &mut Client, session: &Session) {
+    let mut delay = RECONNECT_DELAY_MAX;
+    while session.ids().len() < SESSIONS_MAX {
+        let slots = session.scheduler.until_short_of_slots().await;
+        // A server that lowers its target asks for fewer calls, not for another session.
+        if !session.is_throttled()
+            && let Err(error) = add_session(engine, client, session, slots).await
+        {
+            tracing::info!(source = %engine.options.host, %error, "cannot add a session at the source");
+            sleep(delay).await;
+            delay = (delay * 4).min(ADD_DELAY_MAX);
+        }
+    }
+    std::future::pending().await
 }
 
 /// Renews the lease when nothing else does (RFC 8881 §8.3).
@@ -202,7 +227,7 @@ async fn handle_flags(engine: &Arc<Engine>, session: &Arc<Session>) {
         if flags & path != 0
             && let Some(link) = session.links().first()
         {
-            bind(engine, session, link, true).await;
+            bind(engine, (session, session.id), link, true).await;
         }
         sleep(FLAG_INTERVAL).await;
     }

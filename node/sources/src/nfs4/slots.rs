@@ -1,7 +1,8 @@
-//! A session's slot table (RFC 8881 §2.10.6). It never waits: the caller's semaphore limits concurrency.
+//! The slot tables of a client's sessions (RFC 8881 §2.10.6). They never wait: the scheduler limits concurrency.
 //!
 //! A slot carries one call at a time. Its sequence ID advances only when the server is known to have consumed it.
-//! Available permits plus busy slots never exceed the number of slots.
+
+use forebay_proto::nfs4::SessionId;
 
 #[derive(Clone, Copy, Debug)]
 struct Slot {
@@ -13,85 +14,85 @@ struct Slot {
 /// A slot taken for one call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SlotUse {
+    pub session: SessionId,
     /// Its number.
     pub slot: u32,
     /// The sequence to send.
     pub sequence: u32,
 }
 
-/// The slot table. The caller's semaphore must start with one permit per slot.
 #[derive(Debug)]
-pub(super) struct Slots {
+struct Table {
+    session: SessionId,
     slots: Vec<Slot>,
-    usable: usize,
-    /// Permits to withhold as slots are released, after the server lowered its target.
-    debt: usize,
+    /// The number of slots that the server wants this client to use.
+    target: usize,
 }
 
-/// The adjustment that the caller must make to its semaphore.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Permits {
-    Keep,
-    Add(usize),
-    /// Remove up to this many free permits, and report the number to [`Slots::record_forgotten`].
-    Forget(usize),
+impl Table {
+    /// Takes the lowest free slot below `end`.
+    fn take(&mut self, end: usize) -> Option<SlotUse> {
+        let (index, slot) = self.slots[..end].iter_mut().enumerate().find(|(_, slot)| !slot.busy)?;
+        slot.busy = true;
+        Some(SlotUse { session: self.session, slot: index as u32, sequence: slot.sequence.wrapping_add(1) })
+    }
 }
+
+#[derive(Debug, Default)]
+pub(super) struct Slots(Vec<Table>);
 
 impl Slots {
-    /// A table of as many slots as the server granted.
-    pub fn new(count: usize) -> Self {
-        let count = count.max(1);
-        Self { slots: vec![Slot { sequence: 0, busy: false }; count], usable: count, debt: 0 }
+    /// Adds a session with as many slots as the server granted.
+    pub fn add(&mut self, session: SessionId, granted: u32) {
+        let target = granted.clamp(1, 1024) as usize;
+        self.0.push(Table { session, slots: vec![Slot { sequence: 0, busy: false }; target], target });
     }
 
-    /// Takes the lowest free slot. The caller must hold a permit.
+    /// Takes a free slot. It is beyond the server's target only if that was lowered since the call was admitted.
     pub fn take(&mut self) -> Option<SlotUse> {
-        let index = self.slots.iter().position(|slot| !slot.busy)?;
-        let slot = &mut self.slots[index];
-        slot.busy = true;
-        Some(SlotUse { slot: index as u32, sequence: slot.sequence.wrapping_add(1) })
+        let within_target = self.0.iter_mut().find_map(|table| table.take(table.target));
+        within_target.or_else(|| self.0.iter_mut().find_map(|table| table.take(table.slots.len())))
     }
 
     /// Releases a slot. `advanced`: the server has consumed its sequence ID.
-    pub fn release(&mut self, taken: SlotUse, advanced: bool) -> Permits {
-        if let Some(slot) = self.slots.get_mut(taken.slot as usize) {
+    pub fn release(&mut self, taken: SlotUse, advanced: bool) {
+        if let Some(slot) = self.table(taken.session).and_then(|table| table.slots.get_mut(taken.slot as usize)) {
             slot.busy = false;
             if advanced {
                 slot.sequence = taken.sequence;
             }
         }
-        if self.debt > 0 {
-            self.debt -= 1;
-            return Permits::Keep;
-        }
-        Permits::Add(1)
     }
 
-    /// Applies the server's target for the highest slot ID.
-    pub fn set_target(&mut self, highest: u32) -> Permits {
-        let usable = (highest as usize).saturating_add(1).min(self.slots.len());
-        let before = std::mem::replace(&mut self.usable, usable);
-        if usable < before {
-            return Permits::Forget(before - usable);
-        }
-        let more = usable - before;
-        let paid = more.min(self.debt);
-        self.debt -= paid;
-        if more > paid { Permits::Add(more - paid) } else { Permits::Keep }
+    /// Applies the server's target for a session's highest slot ID. Returns whether it has changed.
+    pub fn set_target(&mut self, session: SessionId, highest: u32) -> bool {
+        self.table(session).is_some_and(|table| {
+            let target = (highest as usize).saturating_add(1).min(table.slots.len());
+            std::mem::replace(&mut table.target, target) != target
+        })
     }
 
-    /// Records that `got` of `wanted` permits were removed. The rest are withheld as slots are released.
-    pub fn record_forgotten(&mut self, wanted: usize, got: usize) {
-        self.debt += wanted.saturating_sub(got);
+    /// `sa_highest_slotid`: a session's highest slot in use.
+    pub fn highest_busy(&mut self, session: SessionId) -> u32 {
+        self.table(session).and_then(|table| table.slots.iter().rposition(|slot| slot.busy)).unwrap_or(0) as u32
     }
 
-    /// `sa_highest_slotid`: the highest slot in use.
-    pub fn highest_busy(&self) -> u32 {
-        self.slots.iter().rposition(|slot| slot.busy).unwrap_or(0) as u32
+    /// The number of slots that the server wants this client to use.
+    pub fn usable(&self) -> usize {
+        self.0.iter().map(|table| table.target).sum()
     }
 
-    pub fn len(&self) -> usize {
-        self.slots.len()
+    /// Whether the server has asked for fewer slots than it granted.
+    pub fn is_throttled(&self) -> bool {
+        self.0.iter().any(|table| table.target < table.slots.len())
+    }
+
+    pub fn sessions(&self) -> Vec<SessionId> {
+        self.0.iter().map(|table| table.session).collect()
+    }
+
+    fn table(&mut self, session: SessionId) -> Option<&mut Table> {
+        self.0.iter_mut().find(|table| table.session == session)
     }
 }
 
@@ -99,47 +100,45 @@ impl Slots {
 mod tests {
     use super::*;
 
+    const SESSIONS: [SessionId; 2] = [SessionId([1; 16]), SessionId([2; 16])];
+
     #[test]
     fn sequence_id_advances_only_if_the_server_advanced_it() {
-        let mut slots = Slots::new(2);
+        let (mut slots, session) = (Slots::default(), SESSIONS[0]);
+        slots.add(session, 2);
         let one = slots.take().unwrap();
-        assert_eq!((one, slots.take().unwrap().slot, slots.take()), (SlotUse { slot: 0, sequence: 1 }, 1, None));
-        assert_eq!(slots.highest_busy(), 1);
-        assert_eq!(slots.release(one, false), Permits::Add(1));
+        assert_eq!(one, SlotUse { session, slot: 0, sequence: 1 });
+        assert_eq!((slots.take().unwrap().slot, slots.take(), slots.highest_busy(session)), (1, None, 1));
+        slots.release(one, false);
         let again = slots.take().unwrap();
         assert_eq!(again, one);
         slots.release(again, true);
-        assert_eq!(slots.take().unwrap(), SlotUse { slot: 0, sequence: 2 });
+        assert_eq!(slots.take().unwrap(), SlotUse { session, slot: 0, sequence: 2 });
     }
 
-    /// A holder of a permit always finds a free slot, for any sequence of targets and calls.
+    /// An admitted call always finds a free slot within its session's target, for any sequence of targets and calls.
     #[test]
     fn permits_and_slots_stay_in_step() {
         let seed = 0x0051_0751_u64;
         println!("seed {seed:#x}");
-        let mut state = fastrand::Rng::with_seed(seed);
-        let mut random = move |below: usize| state.usize(..below);
-        let (mut slots, mut free, mut held) = (Slots::new(8), 8_usize, Vec::new());
+        let mut random = fastrand::Rng::with_seed(seed);
+        let (mut slots, mut held, mut highest) = (Slots::default(), Vec::new(), [7, 7]);
+        SESSIONS.into_iter().for_each(|session| slots.add(session, 8));
         for step in 0..20_000 {
-            let change = match random(3) {
-                0 if free > 0 => {
-                    free -= 1;
-                    held.push(slots.take().unwrap_or_else(|| panic!("step {step}: a permit and no slot")));
-                    Permits::Keep
+            match random.usize(..3) {
+                0 if held.len() < slots.usable() => {
+                    let taken = slots.take().unwrap_or_else(|| panic!("step {step}: a permit and no slot"));
+                    assert!(taken.slot <= highest[usize::from(taken.session == SESSIONS[1])], "step {step}");
+                    assert!(!held.contains(&taken), "step {step}");
+                    held.push(taken);
                 }
-                1 if !held.is_empty() => slots.release(held.swap_remove(random(held.len())), true),
-                _ => slots.set_target(random(12) as u32),
-            };
-            match change {
-                Permits::Keep => {}
-                Permits::Add(more) => free += more,
-                Permits::Forget(wanted) => {
-                    let got = wanted.min(free);
-                    free -= got;
-                    slots.record_forgotten(wanted, got);
+                1 if !held.is_empty() => slots.release(held.swap_remove(random.usize(..held.len())), true),
+                _ => {
+                    let index = random.usize(..2);
+                    highest[index] = random.u32(..12);
+                    slots.set_target(SESSIONS[index], highest[index]);
                 }
             }
-            assert_eq!(free + held.len(), slots.usable + slots.debt, "step {step}");
         }
     }
 }

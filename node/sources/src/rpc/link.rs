@@ -33,8 +33,8 @@ use tokio_util::sync::CancellationToken;
 const REPLY_MAX: usize = 8 << 20;
 /// Maximum fragments per record. Real servers send at most a few.
 const FRAGMENTS_MAX: u32 = 64;
-/// Capacity of the send queue. It exceeds a session's slot count.
-const QUEUE_CAPACITY: usize = 160;
+/// Capacity of the send queue. It exceeds the calls in flight, to leave room for probes and callbacks.
+const QUEUE_CAPACITY: usize = super::limit::CALLS_MAX + 32;
 /// Size of the read buffer, which can take several small replies at once.
 const BUFFER_BYTES: usize = 16 << 10;
 /// Segments up to this size are coalesced into one write.

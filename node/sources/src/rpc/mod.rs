@@ -1,11 +1,14 @@
-//! RPC support shared by the NFSv3 and NFSv4 sources: connections, credentials, timeouts, backoff and I/O splitting.
+//! RPC support shared by the NFSv3 and NFSv4 sources: connections, scheduling, credentials, timeouts, backoff and I/O splitting.
 
 pub(crate) mod backoff;
 pub(crate) mod credential;
 pub(crate) mod deadline;
 pub(crate) mod export_share;
+pub(crate) mod lanes;
+pub(crate) mod limit;
 pub(crate) mod link;
 pub(crate) mod mark;
 pub(crate) mod path;
+pub(crate) mod scheduler;
 pub(crate) mod split;
 pub(crate) mod tls;

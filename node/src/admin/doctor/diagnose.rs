@@ -142,7 +142,7 @@ fn check_source(old: &SourceSample, new: &SourceSample, seconds: f64, findings: 
             millis(queue),
             millis(rtt)
         );
-        let advice = "Allow more calls in flight: raise the export's `connections=` and `slots=`.";
+        let advice = "Remove the export's `slots=`, if it has one. Otherwise the source slows down under more calls, or grants no more slots.";
         add_finding(findings, Severity::Warning, "source-slots", why, advice);
     } else if rtt > RTT_HIGH_S {
         let why = format!(

@@ -150,3 +150,24 @@ async fn lapsed_peer_lease_does_not_bypass_cached_data() {
     read_everywhere(&cluster, &["large"], length, 2).await;
     assert_eq!(cluster.upstream.read_bytes.load(Ordering::Relaxed), length as u64);
 }
+
+#[apply(in_virtual_time)]
+async fn clients_of_all_nodes_share_their_misses_at_the_file_owner() {
+    const ROUND_TRIP: std::time::Duration = std::time::Duration::from_millis(70);
+    let (cluster, who) = (Cluster::start(3, options(Consistency::CloseToOpen)).await, superuser());
+    cluster.files.put("small", pattern(200 << 10));
+    tokio::time::sleep(std::time::Duration::from_millis(2_100)).await;
+    cluster.upstream.delay_us.store(ROUND_TRIP.as_micros() as u64, Ordering::Relaxed);
+    for name in ["missing", "small"] {
+        cluster.upstream.take_calls();
+        let began = std::time::Instant::now();
+        let clients = cluster.members.values().cycle().take(300);
+        let opens = clients.map(|member| member.cached.lookup_to_open(&who, &member.root, name.as_bytes()));
+        let opened = futures_util::future::join_all(opens).await;
+        assert!(opened.iter().all(|opened| opened.is_ok() == (name == "small")), "{name}");
+        let (calls, took) = (cluster.upstream.take_calls(), began.elapsed());
+        assert!(calls.values().sum::<u64>() <= 8 && took < 4 * ROUND_TRIP, "{name}: {calls:?} in {took:?}");
+    }
+    // An open by name at the directory's owner brings the start of the file before its size is known.
+    assert!(cluster.upstream.read_bytes.load(Ordering::Relaxed) <= 232 << 10);
+}

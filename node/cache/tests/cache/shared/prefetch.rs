@@ -8,9 +8,11 @@ use std::{
 };
 
 use forebay_cache::{CachedOptions, CachedVolume, Consistency, Policy};
+use forebay_coherence::coherence::Route;
 use forebay_fixtures::{apply, superuser};
 use forebay_vfs::{
     DirectoryEntry, EntryObject, FileKind,
+    remote::{LookupOptions, LookupTarget, Purpose, RequestContext},
     volume::{Object, Volume},
 };
 use tokio::time::sleep;
@@ -85,4 +87,23 @@ async fn first_chunk_of_a_file_seen_while_it_was_new_is_fetched_once() {
         assert_eq!(volume.read(&superuser(), &file, 0, 1).await.unwrap().0[..], [7]);
     }
     assert_eq!(cluster.upstream.read_bytes.load(Ordering::Relaxed) >> 20, 1, "chunks read from the source");
+}
+
+#[apply(in_virtual_time)]
+async fn nodes_that_prefetch_the_same_files_share_the_owners_request() {
+    const SIZE: u32 = 1_000;
+    let cluster = Cluster::start(5, options(Consistency::Scratch)).await;
+    cluster.files.put("file", vec![7; SIZE as usize]);
+    sleep(Duration::from_millis(2_100)).await;
+    let file = cluster.node(1).cached.lookup(&superuser(), &cluster.node(1).root, b"file").await.unwrap();
+    cluster.upstream.delay_us.store(20_000, Ordering::Relaxed);
+    let (ctx, targets) =
+        (RequestContext { user: superuser(), purpose: Purpose::Ahead }, [LookupTarget::Object(file.id())]);
+    let options = LookupOptions { access: true, read: SIZE, open: false };
+    let peers = cluster.members.values().filter(|member| member.coherence.route(file.cluster_key()) != Route::Mine);
+    let prefetches = peers.map(|member| member.cached.remote().lookup_attributes_many(&ctx, &targets, options));
+    for replies in futures_util::future::join_all(prefetches).await {
+        assert!(replies.unwrap().remove(0).unwrap().object.unwrap().data.is_some());
+    }
+    assert_eq!(cluster.upstream.read_bytes.load(Ordering::Relaxed), u64::from(SIZE));
 }

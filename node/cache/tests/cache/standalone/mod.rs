@@ -7,6 +7,7 @@ mod concurrent;
 mod data;
 mod listings;
 mod lookups;
+mod many_clients;
 mod outside_writers;
 mod prefetch;
 mod quotas;
