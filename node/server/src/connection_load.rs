@@ -4,11 +4,12 @@ use std::{
     collections::HashMap,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
 };
 
+use forebay_meta::state::NodeId;
 use forebay_proto::nfs4::Status;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
@@ -17,7 +18,8 @@ use crate::{
     endpoints::Endpoint,
     files::{Export, export::ExportId},
     load::{CALL_BYTES_MAX, CALLS_IN_FLIGHT_CONGESTED, CALLS_IN_FLIGHT_MAX, is_congested},
-    state::fair_share::{Claim, Class, Pool, Share},
+    memory::{Memory, UNRESERVED_MAX},
+    state::fair_share::{Claim, Class, Contention, Pool, Share},
     traffic::ClientTraffic,
 };
 
@@ -25,8 +27,10 @@ use crate::{
 const SMALL_CALL: usize = 16 << 10;
 /// The buffer that is divided among exports. The rest is for calls that are waiting for their share.
 const SHARED_BYTES: usize = CALL_BYTES_MAX / 6 * 5;
-/// A connection counts as serving several exports for this long after it switched between two.
-const CONTENDED_FOR: Duration = Duration::from_secs(60);
+/// How long a relayed call waits for its share of the memory.
+const RELAYED_WAIT: Duration = Duration::from_millis(1_500);
+/// Marks a destination as a node.
+const NODE: u64 = 1 << 63;
 
 /// The admission state of one client connection.
 #[derive(Debug, Default)]
@@ -43,8 +47,11 @@ pub(crate) struct ConnectionLoad {
     congested_reads: Arc<Pool>,
     bytes: Arc<Pool>,
     mutations: AtomicUsize,
-    last_export: AtomicU64,
-    switched: Mutex<Option<Instant>>,
+    contention: Contention,
+    /// Where the next large call will probably go: the export of the last mutation, or the node that calls are relayed to.
+    destination: AtomicU64,
+    /// Another node relays the calls.
+    is_relayed: AtomicBool,
     /// Exports on which the NFSv3 client's mutations from earlier connections have ended.
     settled: Mutex<HashMap<ExportId, Arc<OnceCell<()>>>>,
 }
@@ -55,17 +62,25 @@ impl ConnectionLoad {
         self.mutations.load(Ordering::Relaxed)
     }
 
-    /// Records that a call has used an export.
-    pub(crate) fn record_use(&self, export: &Export) {
-        let (current, before) = (export.id().number(), self.last_export.load(Ordering::Relaxed));
-        if current != before {
-            self.last_export.store(current, Ordering::Relaxed);
-            *self.switched.lock() = (before != 0).then(Instant::now);
-        }
+    pub(crate) fn destination(&self) -> u64 {
+        self.destination.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn is_contended(&self) -> bool {
-        self.switched.lock().is_some_and(|at| at.elapsed() < CONTENDED_FOR)
+    pub(crate) fn is_forwarding(&self) -> bool {
+        self.destination() & NODE != 0
+    }
+
+    pub(crate) fn set_forwarding(&self, to: NodeId) {
+        self.destination.store(NODE | to.0, Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_relayed(&self) {
+        self.is_relayed.store(true, Ordering::Relaxed);
+    }
+
+    /// Records that a call has used an export.
+    pub(crate) fn record_use(&self, export: &Export) {
+        self.contention.record_use(export.id());
     }
 }
 
@@ -75,7 +90,7 @@ pub(crate) struct Admission<'a> {
     load: &'a ConnectionLoad,
     /// The size of the call's record.
     bytes: usize,
-    shares: [Option<Share>; 3],
+    shares: [Option<Share>; 4],
     is_mutation: bool,
     /// The call was refused because its export has used up its share.
     pub(crate) is_refused: bool,
@@ -83,13 +98,13 @@ pub(crate) struct Admission<'a> {
 
 impl<'a> Admission<'a> {
     pub(crate) fn new(load: &'a ConnectionLoad, bytes: usize) -> Self {
-        Self { load, bytes, shares: [None, None, None], is_mutation: false, is_refused: false }
+        Self { load, bytes, shares: Default::default(), is_mutation: false, is_refused: false }
     }
 
     /// Takes the call's shares, unless it has them. `slots` is the pool of the call's session, and its capacity.
     pub(crate) async fn acquire(
         &mut self,
-        export: &Export,
+        (export, memory): (&Export, &Memory),
         slots: Option<(&Arc<Pool>, usize)>,
         is_mutation: bool,
     ) -> Result<(), Status> {
@@ -98,17 +113,24 @@ impl<'a> Admission<'a> {
         }
         let load = self.load;
         load.record_use(export);
+        if is_mutation {
+            load.destination.store(export.id().number(), Ordering::Relaxed);
+        }
         let (calls, calls_max) = slots.unwrap_or((&load.calls, CALLS_IN_FLIGHT_MAX));
+        // A relayed call may wait only while it has its reservation at the other node.
+        let until = load.is_relayed.load(Ordering::Relaxed).then(|| Instant::now() + RELAYED_WAIT);
+        let own = |pool, weight, capacity| (pool, Claim { weight, capacity }, None);
         let claims = [
-            Some((calls, Claim { weight: 1, capacity: calls_max })),
-            (self.bytes > SMALL_CALL).then_some((&load.bytes, Claim { weight: self.bytes, capacity: SHARED_BYTES })),
-            (!is_mutation && is_congested())
-                .then_some((&load.congested_reads, Claim { weight: 1, capacity: CALLS_IN_FLIGHT_CONGESTED })),
+            Some(own(calls, 1, calls_max)),
+            (self.bytes > SMALL_CALL).then(|| own(&load.bytes, self.bytes, SHARED_BYTES)),
+            (!is_mutation && is_congested()).then(|| own(&load.congested_reads, 1, CALLS_IN_FLIGHT_CONGESTED)),
+            (self.bytes > UNRESERVED_MAX).then(|| (&memory.shares, memory.claim(self.bytes), until)),
         ];
-        let (class, mut shares) = (Class { export: export.id(), is_mutation }, [None, None, None]);
+        let (class, mut shares) = (Class { export: export.id(), is_mutation }, [None, None, None, None]);
         for (share, claim) in shares.iter_mut().zip(claims) {
-            let Some((pool, claim)) = claim else { continue };
-            *share = pool.acquire(class, claim, || load.is_contended()).await;
+            let Some((pool, claim, until)) = claim else { continue };
+            let must_yield = || until.is_some_and(|until| Instant::now() >= until) || load.contention.is_contended();
+            *share = pool.acquire(class, claim, must_yield).await;
             if share.is_none() {
                 self.is_refused = true;
                 return Err(Status::Delay);

@@ -15,6 +15,7 @@ pub mod files;
 pub mod front;
 pub mod kerberos;
 mod load;
+mod memory;
 pub mod metrics;
 pub mod nfs3;
 pub mod ops;

@@ -35,6 +35,7 @@ use parking_lot::Mutex;
 use self::services::{ClusterServices, SecurityServices};
 use crate::{
     files::{Delegations, Export, Namespace, namespace::NamespaceError, opened::Opened},
+    memory::Memory,
     metrics::NfsMetrics,
     state::{
         Now, StateKey,
@@ -125,6 +126,7 @@ pub struct Server {
     pub(crate) opened: OnceLock<tokio::sync::mpsc::Sender<Opened>>,
     /// The files that are being opened at their sources.
     pub(crate) pinning: Arc<SharedCalls<StateKey>>,
+    pub(crate) memory: Memory,
     /// Cached free space, for the space limits of write delegations.
     pub(crate) free_space: FreeSpaceCache,
     pub(crate) quotas: Quotas,
@@ -170,6 +172,11 @@ impl Server {
         Self::start_at(exports, metadata, options, metrics, Home { node: NODE, epoch })
     }
 
+    /// Sizes the memory for calls and replies from the node's RAM cache and its memory limit. Call it before serving.
+    pub fn size_memory(&self, ram_cache: u64, limit: u64) {
+        self.memory.set_budget(Memory::budget_for(ram_cache, limit));
+    }
+
     /// Like [`Server::start`], with the node ID and the existing boot epoch in `home`. The server is standalone
     /// until [`Server::into_cluster_node`] consumes it.
     ///
@@ -204,6 +211,7 @@ impl Server {
             fencing: OnceLock::new(),
             opened: OnceLock::new(),
             pinning: Arc::default(),
+            memory: Memory::default(),
             free_space: FreeSpaceCache::default(),
             quotas: Quotas::default(),
             lock_waiters: OnceLock::new(),

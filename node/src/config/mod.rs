@@ -427,12 +427,10 @@ fn cache_config(ram: Option<String>, store: Option<PathBuf>, size: Option<String
     Ok(CacheConfig { ram, store, store_bytes })
 }
 
-/// A quarter of the machine's memory.
+/// A quarter of the machine's memory, or of the cgroup's limit.
 fn default_ram() -> u64 {
-    let info = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let total =
-        info.lines().find_map(|line| line.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok());
-    (total.unwrap_or(1 << 20) * 1024 / 4).max(RAM_MIN)
+    let limit = crate::machine::own_memory_limit();
+    (if limit == u64::MAX { 1 << 30 } else { limit } / 4).max(RAM_MIN)
 }
 
 /// Parses `on` or `off`. The default is `on`.

@@ -13,7 +13,7 @@ use forebay_server::{
     server::{Server, ServerOptions},
 };
 
-use crate::{config::Config, encryption, exports, kerberos, source::network::RemoteSources};
+use crate::{config::Config, encryption, exports, kerberos, machine, source::network::RemoteSources};
 
 /// Builds the server of a standalone node, with the configured exports.
 pub(super) async fn start_standalone(
@@ -28,6 +28,7 @@ pub(super) async fn start_standalone(
         tracing::info!(name = %export.name, source = %export.url, access, "serving export");
     }
     let server = Server::start(opened, metadata, options(config), Arc::new(NfsMetrics::new())).await?;
+    server.size_memory(config.cache.ram, machine::own_memory_limit());
     enable_security(&server, config)?;
     Ok(Arc::new(server))
 }
@@ -42,6 +43,7 @@ pub(super) fn start_in_cluster(
     let home = Home { node: cluster.me, epoch: cluster.epoch };
     let metrics = Arc::new(NfsMetrics::new());
     let server = Server::start_at(Vec::new(), cluster.plane.clone(), options(config), metrics, home)?;
+    server.size_memory(config.cache.ram, machine::own_memory_limit());
     enable_security(&server, config)?;
     let clients = config.cluster.as_ref().and_then(|cluster| cluster.clients);
     let address = clients.and_then(|clients| client_address(clients, cluster, config.listen));

@@ -1,5 +1,6 @@
 //! A recent open of a small file, which may be closed before the file has to be pinned at the source.
 
+use forebay_proto::nfs4::ClientId;
 use forebay_vfs::Credentials;
 use tokio::time::Instant;
 
@@ -12,4 +13,6 @@ pub struct Opened {
     pub(crate) node: ExportObject,
     pub(crate) user: Credentials,
     pub(crate) reads: bool,
+    /// The client whose open this is, if that is known.
+    pub(crate) client: Option<ClientId>,
 }

@@ -1,14 +1,14 @@
 //! Serves one client connection: reads records, runs calls and sends replies.
 //!
 //! Invariants: at most [`CALLS_IN_FLIGHT_MAX`] calls run and about [`REPLY_BYTES_MAX`] bytes of replies are queued. At
-//! either limit the connection stops reading. A peer that stalls within a record, or stops reading replies, is
-//! disconnected.
+//! either limit, or without [memory](crate::memory) for its next call, the connection stops reading. A peer that
+//! stalls within a record, or stops reading replies, is disconnected.
 
 use std::{
     future::{Future, poll_fn},
     io,
     pin::Pin,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     task::Poll,
     time::{Duration, Instant},
 };
@@ -24,13 +24,19 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{READ_BYTES, outcome::Outcome, output::Output, relay::Relay, rpcsec_gss, stream::Stream};
+use super::{
+    READ_BYTES,
+    intake::{self, Intake},
+    outcome::Outcome,
+    output::Output,
+    relay::Relay,
+    rpcsec_gss,
+    stream::Stream,
+};
 use crate::{
     encryption::TlsIdentity,
     endpoints::Endpoint,
-    load::{
-        ALL_REPLY_BYTES, CALL_BYTES_MAX, CALLS_IN_FLIGHT_CONGESTED, CALLS_IN_FLIGHT_MAX, WaitingCall, is_congested,
-    },
+    load::{CALL_BYTES_MAX, CALLS_IN_FLIGHT_CONGESTED, CALLS_IN_FLIGHT_MAX, WaitingCall, is_congested},
     server::Server,
     state::{
         callbacks::Callbacks,
@@ -40,8 +46,8 @@ use crate::{
 
 /// Limit on queued reply bytes: two full READs in addition to the one being sent.
 const REPLY_BYTES_MAX: usize = 3 << 20;
-/// Limit on queued reply bytes over all connections. Beyond it each connection may queue only one reply.
-const ALL_REPLY_BYTES_MAX: usize = 512 << 20;
+/// The least room for a read from the socket.
+const SPARE_MIN: usize = 4 << 10;
 /// A connection that always has input yields to other tasks after this time.
 const YIELD_AFTER: Duration = Duration::from_micros(200);
 /// How long a connection busy-polls for the next call.
@@ -65,6 +71,8 @@ type Running<'a> = Pin<Box<dyn Future<Output = (Outcome, usize)> + Send + 'a>>;
 /// answered.
 pub async fn serve(server: Arc<Server>, stream: TcpStream, peer: std::net::SocketAddr, drain: CancellationToken) {
     server.metrics.connections.increment(1.0);
+    // Tokens of its own spare the connection a lock that it would share with others at every wake-up.
+    let drain = drain.child_token();
     let (callbacks, callback_queue) = Callbacks::new();
     let relay = Relay::new(peer.ip(), callbacks.clone());
     relay.load.term.get_or_init(|| server.mutations.lease.term());
@@ -82,6 +90,7 @@ pub async fn serve(server: Arc<Server>, stream: TcpStream, peer: std::net::Socke
         pending_tls: None,
         input: BytesMut::new(),
         records: RecordReader::new(RECORD_MAX),
+        intake: Intake::default(),
         running: FuturesUnordered::new(),
         running_bytes: 0,
         output: Output::default(),
@@ -103,8 +112,8 @@ pub async fn serve(server: Arc<Server>, stream: TcpStream, peer: std::net::Socke
             server.metrics.connections_refused.increment(1);
         }
     }
-    let Connection { running, stream, .. } = connection;
-    drop(stream);
+    let Connection { running, stream, intake, .. } = connection;
+    drop((stream, intake));
     server.metrics.connections.decrement(1.0);
     // Finish the running calls so that their replies are cached. The client will retransmit them on another connection,
     // and they must not be executed twice.
@@ -126,6 +135,7 @@ struct Connection<'a> {
     pending_tls: Option<Arc<ServerConfig>>,
     input: BytesMut,
     records: RecordReader,
+    intake: Intake,
     running: FuturesUnordered<Running<'a>>,
     running_bytes: usize,
     output: Output,
@@ -150,18 +160,17 @@ impl Connection<'_> {
         remote: std::net::SocketAddr,
         drain: &CancellationToken,
     ) -> io::Result<()> {
-        // Tokens of its own spare the connection a lock that it would share with others at every wake-up.
-        let (paused, closed, drain) =
-            (endpoint.paused.child_token(), endpoint.closed.child_token(), drain.child_token());
+        let (paused, closed) = (endpoint.paused.child_token(), endpoint.closed.child_token());
         let registration = endpoint.register(remote);
         let serve = async {
             match drain.run_until_cancelled(self.run(&paused)).await {
                 Some(Ok(())) if paused.is_cancelled() => {
+                    self.intake = Intake::default();
                     registration.mark_idle();
                     std::future::pending().await
                 }
                 Some(result) => result,
-                None => self.run(&drain).await,
+                None => self.run(drain).await,
             }
         };
         closed.run_until_cancelled(serve).await.unwrap_or_else(|| self.stream.reset_on_drop())
@@ -196,7 +205,11 @@ impl Connection<'_> {
                 tokio::task::yield_now().await;
                 self.busy_since = None;
             }
-            let may_read = !draining && !self.eof && migration == MigrationState::Here && self.has_capacity();
+            let may_read = !draining
+                && !self.eof
+                && migration == MigrationState::Here
+                && self.has_capacity()
+                && !self.intake.is_waiting();
             // Do not busy-poll within a record, since only the timer below detects a stall.
             let is_between_calls = idle && may_read && !self.has_partial_record();
             // Callbacks and a drain are handled only below, so they must interrupt the busy-polling.
@@ -218,6 +231,11 @@ impl Connection<'_> {
                     self.receive()?;
                 }
                 ready = self.stream.writable(), if has_output => ready?,
+                is_reserved = self.intake.changed() => {
+                    if is_reserved {
+                        (self.last_progress, self.record_began) = (Instant::now(), Instant::now());
+                    }
+                }
                 () = drain.cancelled(), if !draining => draining = true,
                 () = migration_changed(&mut self.client) => {}
                 Some(call) = self.callback_queue.recv(), if !draining && !self.eof => self.output.push(call),
@@ -282,8 +300,7 @@ impl Connection<'_> {
         if self.pending_tls.is_some() {
             return false;
         }
-        let is_backlogged = ALL_REPLY_BYTES.load(Ordering::Relaxed) > ALL_REPLY_BYTES_MAX;
-        let bytes_max = if is_backlogged { 1 } else { REPLY_BYTES_MAX };
+        let bytes_max = if self.server.memory.is_backlogged() { 1 } else { REPLY_BYTES_MAX };
         // Mutations have small replies, and those for a hung source never end.
         let congested_max = CALLS_IN_FLIGHT_CONGESTED + self.relay.load.mutations();
         let calls_max = if is_congested() { congested_max.min(CALLS_IN_FLIGHT_MAX) } else { CALLS_IN_FLIGHT_MAX };
@@ -296,7 +313,11 @@ impl Connection<'_> {
         if !self.has_partial_record() {
             self.record_began = Instant::now();
         }
-        self.records.reserve(&mut self.input, READ_BYTES);
+        // Waiting calls keep their buffer allocated, so the next small ones go into the rest of it.
+        let spare = self.input.capacity() - self.input.len();
+        if self.running.is_empty() || spare < self.records.missing(&self.input) + SPARE_MIN {
+            self.records.reserve(&mut self.input, READ_BYTES);
+        }
         let was_established = self.stream.is_established();
         let read = self.stream.try_read_buf(&mut self.input);
         if !was_established {
@@ -338,7 +359,14 @@ impl Connection<'_> {
         // Send the first half of the replies early, so that the client makes new calls while the second half runs.
         let mut half = std::mem::take(&mut self.is_lockstep).then_some(self.input.len() / 2);
         while self.has_capacity() && self.migration() == MigrationState::Here {
+            // A relayed call has a reservation on the other node. Two nodes that each needed one more could deadlock.
+            if !self.relay.is_relayed()
+                && !self.intake.admit((&self.server.memory, &self.relay.load), &self.records, &mut self.input)
+            {
+                return Ok(false);
+            }
             let Some(record) = self.records.next_record(&mut self.input).map_err(invalid)? else { return Ok(false) };
+            let reservation = self.intake.finish(record.len());
             let received_at = *received_at.get_or_insert_with(Instant::now);
             self.record_began = received_at;
             if record.get(4..8) == Some(&REPLY) {
@@ -361,9 +389,12 @@ impl Connection<'_> {
                 Poll::Ready(outcome) => self.apply_outcome(outcome)?,
                 Poll::Pending => {
                     self.running_bytes += bytes;
-                    let guard = WaitingCall::begin();
+                    if bytes > READ_BYTES {
+                        intake::detach(&mut self.input);
+                    }
+                    let (guard, load) = (WaitingCall::begin(), &self.relay.load);
                     self.running.push(Box::pin(async move {
-                        let outcome = call.await;
+                        let outcome = intake::holding(reservation, load, call).await;
                         drop(guard);
                         (outcome, bytes)
                     }));
@@ -421,7 +452,11 @@ impl Connection<'_> {
 
     fn check_stall(&mut self) -> io::Result<()> {
         let stall = self.server.stall();
-        let is_partial = self.has_partial_record();
+        let is_partial = self.has_partial_record() && !self.intake.is_waiting();
+        // The call that renews the lease may be behind the one that this node does not read yet.
+        if let Some((client, _)) = self.client.as_ref().filter(|_| self.intake.is_waiting()) {
+            client.renew(self.server.now());
+        }
         let is_mid_transfer = is_partial || !self.output.is_empty() || self.stream.unsent_bytes() > 0;
         if is_mid_transfer && self.running.is_empty() && self.last_progress.elapsed() > stall {
             return Err(invalid("client stalled within an RPC record"));

@@ -6,6 +6,7 @@
 pub mod compound;
 pub mod connection;
 mod dispatch;
+mod intake;
 pub mod listener;
 mod outcome;
 mod output;

@@ -277,6 +277,7 @@ impl Relay {
         Target { node, address }: Target,
         record: &Bytes,
     ) -> Option<Encoded> {
+        self.load.set_forwarding(node);
         let client = self.origin();
         // Calls that Kerberos has authenticated need a TLS link too, so that they cannot be read or forged between
         // nodes.
@@ -374,7 +375,7 @@ impl Relay {
                     |challenge: [u8; CHALLENGE_BYTES]| verify_claim(server, &challenge, &mut arguments, is_encrypted);
                 let verified = self.challenge.lock().take().and_then(verify);
                 // A link's client can be set only once.
-                match verified.map(|client| self.speaks_for.set(client)) {
+                match verified.inspect(|_| self.load.set_relayed()).map(|client| self.speaks_for.set(client)) {
                     Some(Ok(())) => respond(ReplyHeader::Accepted(AcceptStatus::Success), &[]),
                     _ => {
                         server.metrics.connections_refused.increment(1);

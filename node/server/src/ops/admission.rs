@@ -25,7 +25,7 @@ pub(crate) async fn admit(cx: &mut Context<'_>, is_mutation: bool) -> Result<(),
     let Some(export) = remote_export(cx) else { return Ok(()) };
     let Some(admission) = &mut cx.admission else { return Ok(()) };
     let slots = cx.session.as_ref().map(|session| (&session.slot_pool, session.fore.max_requests as usize));
-    admission.acquire(&export, slots, is_mutation).await
+    admission.acquire((&export, &cx.server.memory), slots, is_mutation).await
 }
 
 /// The permit under which the call's mutations run.

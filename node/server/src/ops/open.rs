@@ -167,7 +167,8 @@ fn complete(
     delegation: OpenDelegation,
     user: Credentials,
 ) -> Result<OpenOk, Status> {
-    open_pin::on_open(cx.server, &found.node, user, args.share_access & open::ACCESS_READ != 0);
+    let (client, reads) = (cx.client().ok().map(|client| client.id), args.share_access & open::ACCESS_READ != 0);
+    open_pin::on_open_by(cx.server, &found.node, (client, user), reads);
     let (change, attributes_set) = (found.change, found.attributes_set);
     let replacement = delegations::replace_open(cx, args, &found.node, &delegation, &stateid);
     cx.set_current(Node::File(found.node));

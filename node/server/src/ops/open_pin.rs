@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use forebay_proto::nfs4::ClientId;
 use forebay_telemetry::panics::permanent;
 use forebay_vfs::Credentials;
 use futures_util::{StreamExt, stream};
@@ -44,6 +45,16 @@ pub fn attach(server: &Server, pin: FilePin) {
 
 /// Pins a newly opened file at its file server, where others may remove or replace it.
 pub fn on_open(server: &Arc<Server>, node: &ExportObject, user: Credentials, reads: bool) {
+    on_open_by(server, node, (None, user), reads);
+}
+
+/// As [`on_open`]. A small file is pinned only if this client keeps it open, not for the brief opens of others.
+pub(crate) fn on_open_by(
+    server: &Arc<Server>,
+    node: &ExportObject,
+    (client, user): (Option<ClientId>, Credentials),
+    reads: bool,
+) {
     if node.volume().is_local() {
         return;
     }
@@ -54,7 +65,7 @@ pub fn on_open(server: &Arc<Server>, node: &ExportObject, user: Credentials, rea
             sender
         });
         // If the queue is full, a file that is removed through this node is still silly-renamed.
-        let _ = queue.try_send(Opened { at: Instant::now(), node: node.clone(), user, reads });
+        let _ = queue.try_send(Opened { at: Instant::now(), node: node.clone(), user, reads, client });
         return;
     }
     if reads {
@@ -73,11 +84,14 @@ async fn pin_small_files(server: Weak<Server>, queue: mpsc::Receiver<Opened>) {
         Some((opened, queue))
     });
     let server = &server;
-    let pin = |Opened { node, user, reads, .. }| async move {
+    let pin = |Opened { node, user, reads, client, .. }| async move {
         if reads {
             node.volume().tell_access(&user, &node.file);
         }
-        pin_file(server, &node, &user).await;
+        let is_open = |server: Arc<Server>, client| server.files.of(node.key()).is_open_by(node.key(), client);
+        if client.is_none_or(|client| server.upgrade().is_some_and(|server| is_open(server, client))) {
+            pin_file(server, &node, &user).await;
+        }
     };
     due.for_each_concurrent(CONCURRENT_MAX, pin).await;
 }

@@ -19,7 +19,7 @@ use forebay_proto::{
 use forebay_telemetry::trace;
 
 use super::{Context, FastResult, OutOfLine, authorize, authorize_now, layouts, regular};
-use crate::{files::ExportObject, load::ResultCharge};
+use crate::{files::ExportObject, load::ResultCharge, memory::SHORT_READ};
 
 /// From this size on, copying a local file's data takes longer than handing the read to another thread.
 const OFFLOAD_BYTES: u32 = 128 << 10;
@@ -86,7 +86,7 @@ pub(super) fn data_now(cx: &Context<'_>, args: &ReadArgs) -> FastResult<ReadData
     match authorize_now(cx, node, &args.stateid, open::ACCESS_READ)? {
         Ok(()) => {
             let read = node.read_now(args.offset, count as usize)?;
-            Some(read.map(|(data, eof)| ReadData { data, eof }).map_err(Status::from))
+            Some(read.map(|(data, eof)| within_memory(cx, args, data, eof)).map_err(Status::from))
         }
         Err(status) => Some(Err(status)),
     }
@@ -94,7 +94,20 @@ pub(super) fn data_now(cx: &Context<'_>, args: &ReadArgs) -> FastResult<ReadData
 
 /// The number of bytes to read. A short read is always allowed, and the reply must fit the session's limit.
 fn count(cx: &Context<'_>, args: &ReadArgs) -> u32 {
-    args.count.min(PAYLOAD_MAX).min(cx.payload_room())
+    let max = if cx.server.memory.shortens_reads() { SHORT_READ } else { PAYLOAD_MAX };
+    args.count.min(max).min(cx.payload_room())
+}
+
+/// Shortens a result while the queues of replies are full, which they may have become during the read. It is then
+/// copied, because a slice would keep its whole chunk allocated.
+fn within_memory(cx: &Context<'_>, args: &ReadArgs, data: Bytes, eof: bool) -> ReadData {
+    if !cx.server.memory.shortens_reads() {
+        return ReadData { data, eof };
+    }
+    let kept = data.len().min(SHORT_READ as usize);
+    let eof = eof && kept == data.len();
+    cx.server.memory.short_reads.increment((!eof && kept < args.count as usize).into());
+    ReadData { data: Bytes::copy_from_slice(&data[..kept]), eof }
 }
 
 /// Authorizes a read, and returns its data inline.
@@ -150,7 +163,7 @@ pub(crate) async fn read_authorized(
         let reading = tokio::spawn(trace::propagate(reading));
         reading.await.map_err(|_| Status::ServerFault)??
     };
-    Ok(ReadData { data, eof })
+    Ok(within_memory(cx, args, data, eof))
 }
 
 /// The number of bytes from `offset` to the end of its chunk.

@@ -177,7 +177,8 @@ impl Server {
         let expired = self.clients.lock().expired(lease, now);
         let past_courtesy = self.clients.lock().expired(lease.saturating_mul(COURTESY_LEASES), now);
         let past_courtesy: HashSet<ClientId> = past_courtesy.into_iter().collect();
-        let is_removable = |client: &ClientId| !self.files.has_state(*client) || past_courtesy.contains(client);
+        let stateless = self.files.without_state(expired.iter().copied().collect());
+        let is_removable = |client: &ClientId| stateless.contains(client) || past_courtesy.contains(client);
         // Check again, because a client may have renewed its lease since.
         let removed: Vec<ClientId> =
             expired.into_iter().filter(is_removable).filter(|client| self.take_expired(*client)).collect();

@@ -1,9 +1,16 @@
-//! Divides a client's slots, calls or buffer bytes among exports.
+//! Divides a client's slots, calls or buffer bytes, or the node's memory for calls, among exports.
 //!
 //! Linux uses one connection and one session for all exports of a server, and renews its lease there. Calls that wait
 //! for one hung source must therefore never take all of either.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use tokio::{
@@ -19,6 +26,30 @@ const RATIO: usize = 4;
 const STALLED: Duration = Duration::from_secs(1);
 /// How long an excess call waits while the client uses other exports too.
 const CONTENDED_WAIT: Duration = Duration::from_millis(250);
+
+/// A resource counts as serving several exports for this long after it switched between two.
+const CONTENDED_FOR: Duration = Duration::from_secs(60);
+
+/// Whether several exports use a resource.
+#[derive(Debug, Default)]
+pub(crate) struct Contention {
+    last_export: AtomicU64,
+    switched: Mutex<Option<Instant>>,
+}
+
+impl Contention {
+    pub(crate) fn record_use(&self, export: ExportId) {
+        let (current, before) = (export.number(), self.last_export.load(Ordering::Relaxed));
+        if current != before {
+            self.last_export.store(current, Ordering::Relaxed);
+            *self.switched.lock() = (before != 0).then(Instant::now);
+        }
+    }
+
+    pub(crate) fn is_contended(&self) -> bool {
+        self.switched.lock().is_some_and(|at| at.elapsed() < CONTENDED_FOR)
+    }
+}
 
 /// Calls that compete with each other. Reads are apart from mutations, which wait through an outage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +74,7 @@ struct Account {
     progressed: Instant,
 }
 
-/// One resource of a connection or session.
+/// One resource of a connection, a session or the node.
 #[derive(Debug, Default)]
 pub(crate) struct Pool {
     accounts: Mutex<Vec<Account>>,

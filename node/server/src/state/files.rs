@@ -227,6 +227,19 @@ impl StateTable {
         self.shards.iter().any(|shard| shard.lock().has_state(client))
     }
 
+    /// Those of `clients` that have no open. It takes one pass over the opens, however many clients there are.
+    pub(crate) fn without_state(&self, mut clients: HashSet<ClientId>) -> HashSet<ClientId> {
+        for shard in &self.shards {
+            if clients.is_empty() {
+                break;
+            }
+            for open in shard.lock().files.values().flat_map(|state| &state.opens) {
+                clients.remove(&open.client);
+            }
+        }
+        clients
+    }
+
     /// Frees everything a client holds.
     pub fn release_client(&self, client: ClientId) {
         self.unresolved.release_client(client);
@@ -726,6 +739,10 @@ impl FileTable {
     /// Whether any client has the file open.
     pub fn is_open(&self, file: StateKey) -> bool {
         self.files.get(&file).is_some_and(|state| !state.opens.is_empty())
+    }
+
+    pub(crate) fn is_open_by(&self, file: StateKey, client: ClientId) -> bool {
+        self.files.get(&file).is_some_and(|state| state.opens.iter().any(|open| open.client == client))
     }
 
     fn has_state(&self, client: ClientId) -> bool {

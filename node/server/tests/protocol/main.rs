@@ -23,6 +23,7 @@ mod leases;
 mod listing;
 mod locks;
 mod long_handles;
+mod memory;
 mod names;
 mod nested;
 mod opens;

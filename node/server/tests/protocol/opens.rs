@@ -1,5 +1,7 @@
 //! OPEN, share reservations, OPEN_DOWNGRADE, CLOSE (§9.7, §18.2, §18.16, §18.18).
 
+use std::{sync::atomic::Ordering, time::Duration};
+
 use forebay_fixtures::{Lab, Mode, apply, done, ops::*, run, status};
 use forebay_proto::nfs4::{
     Op, Stateid, Status,
@@ -149,4 +151,23 @@ async fn unlinked_open_file_works_until_last_close(through: Mode) {
         let gone = async { while status(&session, [putfh(&handle), getattr(&[])]).await != Status::Stale {} };
         tokio::time::timeout(forebay_fixtures::HANG_TIMEOUT, gone).await.expect(file);
     }
+}
+
+#[apply(in_virtual_time)]
+async fn small_file_is_pinned_for_a_long_open_but_not_for_brief_ones_that_overlap() {
+    let lab = Lab::default().in_memory().mode(Mode::Cached);
+    lab.files().put("file", "x");
+    let running = lab.start().await;
+    let use_file = async |number: u64, milliseconds| {
+        let session = running.client(&number.to_string()).await;
+        tokio::time::sleep(Duration::from_millis(50 * number)).await;
+        let opened = value!(done(&session, at_then("data", [open("o", "file", READ, 0)])).await, Open);
+        tokio::time::sleep(Duration::from_millis(milliseconds)).await;
+        done(&session, at_then("data/file", [close(opened.stateid)])).await;
+    };
+    let pin_requests = || running.upstreams[0].pin_requests.load(Ordering::Relaxed);
+    futures_util::future::join_all((0..20).map(|number| use_file(number, 100))).await;
+    assert_eq!(pin_requests(), 0);
+    use_file(20, 1_000).await;
+    assert_eq!(pin_requests(), 1);
 }
