@@ -5,10 +5,11 @@ use std::{fs, path::Path, time::Duration};
 use anyhow::{Context, Result, ensure};
 use forebay_chaos::lab::{kernel_client::KernelClient, net::Net, server::forebay_binary};
 
-/// Makes the directories that the tutorial uses writable, then runs it.
+/// Makes the directories that the tutorial uses writable, then runs it. The cluster's logs go to the console too.
 const MACHINE: &str =
     "for place in /srv /var/tmp /var/cache /var/lib /usr/local/bin; do mount -t tmpfs none $place; done
 ln -s /run/lab/forebay /usr/local/bin/forebay
+(tail -qF /var/tmp/node1.log /var/tmp/node2.log /var/tmp/node3.log 2>/dev/null &)
 PATH=/usr/local/bin:$PATH exec bash /run/lab/tutorial
 ";
 
