@@ -107,6 +107,8 @@ pub enum Command {
     },
     /// Run real jobs against a high-latency source: directly, through knfsd and through Forebay. Takes two hours.
     Distance(distance::Options),
+    /// Replay real jobs on up to 500 clients at once: directly, through one node and through three.
+    Farm(distance::farm::Options),
     /// Measure cold reads from a source that delivers 1, 4 and 40 MB/s, through one node and through three.
     SlowSource {
         /// Duration of each of the six runs.

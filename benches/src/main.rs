@@ -63,6 +63,7 @@ fn main() -> Result<()> {
         Command::Memory { files } => memory::run(files),
         Command::SlowSource { seconds, readers } => slow_source::run(Duration::try_from_secs_f64(seconds)?, readers),
         Command::Distance(options) => distance::run(&options),
+        Command::Farm(options) => distance::farm::run(&options),
         Command::Handles { files } => handles::run(files),
         Command::Exports { count } => exports::run(count.into()),
         Command::Idle { clients } => idle::run(clients),

@@ -24,16 +24,24 @@ pub fn component(name: &str) -> Component {
     Component::new(name.as_bytes().to_vec()).expect("names here are short")
 }
 
-/// Runs a COMPOUND, and retries DELAY with the backoff of Linux.
+/// Runs a COMPOUND, and retries DELAY with the backoff of Linux. Fails if an operation does.
 pub async fn call(session: &Session, ops: Vec<Op>) -> Result<Vec<OpReply>> {
+    let replies = try_call(session, &ops).await?;
+    match replies.last().map_or(Status::Ok, OpReply::status) {
+        Status::Ok => Ok(replies),
+        status => bail!("NFS4ERR_{}", status.name()),
+    }
+}
+
+/// As [`call`], but a failed operation is the last result.
+pub(crate) async fn try_call(session: &Session, ops: &[Op]) -> Result<Vec<OpReply>> {
     let mut backoff = Duration::from_millis(100);
     loop {
-        let replies = session.try_call(ops.clone()).await?;
-        match replies.last().map_or(Status::Ok, OpReply::status) {
-            Status::Ok => return Ok(replies),
-            Status::Delay | Status::Grace => tokio::time::sleep(backoff).await,
-            status => bail!("NFS4ERR_{}", status.name()),
+        let replies = session.try_call(ops.to_vec()).await?;
+        if !replies.last().is_some_and(|last| matches!(last.status(), Status::Delay | Status::Grace)) {
+            return Ok(replies);
         }
+        tokio::time::sleep(backoff).await;
         backoff = (backoff * 2).min(Duration::from_secs(15));
     }
 }

@@ -97,10 +97,19 @@ pub fn process_cpu(pid: u32) -> Result<Duration> {
 /// # Errors
 /// Fails if the process is not running.
 pub fn resident_bytes(pid: u32) -> Result<u64> {
+    memory_status(pid, "VmRSS:")
+}
+
+/// As [`resident_bytes`], for the highest value so far.
+pub(crate) fn peak_resident_bytes(pid: u32) -> Result<u64> {
+    memory_status(pid, "VmHWM:")
+}
+
+fn memory_status(pid: u32, key: &str) -> Result<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).with_context(|| format!("process {pid}"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    let line = status.lines().find_map(|line| line.strip_prefix(key));
     let kib = line.and_then(|line| line.split_ascii_whitespace().next()?.parse::<u64>().ok());
-    Ok(kib.ok_or_else(|| anyhow!("process {pid} has no VmRSS"))? * 1024)
+    Ok(kib.ok_or_else(|| anyhow!("process {pid} has no {key} line"))? * 1024)
 }
 
 /// A child process that is killed on drop. If this process gets SIGKILL, the kernel kills the child too, unless the

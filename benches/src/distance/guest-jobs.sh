@@ -2,6 +2,7 @@
 cat >/run/job <<'END'
 case $1 in
 import) PYTHONPATH=$PWD python3 -B -c 'import pandas, scipy.stats' ;;
+numpy) PYTHONPATH=$PWD python3 -B -c 'import numpy' ;;
 compile)
 	version=$(g++ -dumpversion) machine=$(g++ -dumpmachine)
 	for header in regex thread filesystem; do
@@ -21,7 +22,9 @@ for job in $JOBS; do
 	echo "MARK ready $job"
 	await "start-$job"
 	began=$(date +%s%N)
-	cd "/mnt/source/job=$job" || exit 1
+	directory=$job
+	[ "$job" != numpy ] || directory=import
+	cd "/mnt/source/job=$directory" || exit 1
 	as "$USER_ID" sh /run/job "$job" >/dev/null || exit 1
 	echo "MARK done $job $((($(date +%s%N) - began) / 1000000))"
 	cd / && umount /mnt/source

@@ -22,6 +22,7 @@ const PREFETCH_TAIL: Duration = Duration::from_millis(700);
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Job {
     Import,
+    Numpy,
     Compile,
     Status,
     Walk,
@@ -37,6 +38,7 @@ impl Job {
     pub(super) fn title(self) -> &'static str {
         match self {
             Self::Import => "import pandas and scipy",
+            Self::Numpy => "import numpy",
             Self::Compile => "preprocess C++ headers",
             Self::Status => "git status",
             Self::Walk => "du",

@@ -1,6 +1,7 @@
 //! Real jobs behind a distant source: no cache, Linux's re-export with FS-Cache (knfsd), one node and three nodes.
 
 mod bulk;
+pub mod farm;
 mod jobs;
 mod names;
 mod profile;

@@ -141,6 +141,11 @@ impl Lab {
         Ok(Self { link: CountingLink::to(&[source.address])?, _source: source, net })
     }
 
+    /// A mount of the source through this loopback port.
+    pub(super) fn direct_mount(&self, port: u16) -> Mount {
+        Mount { server: self.net.server_address(), port, export: EXPORT, version: "4.2", mount_port: MOUNT_PORT }
+    }
+
     pub(super) fn start(&self, route: Route, options: &Options) -> Result<Cache<'_>> {
         let at = |port, version, mount_port| Mount {
             server: self.net.server_address(),
@@ -151,12 +156,7 @@ impl Lab {
         };
         let (link, mount_port) = (self.link.address, format!(",mountport={MOUNT_PORT}"));
         if route == Route::Direct {
-            return Ok(Cache {
-                mount: at(link.port(), "4.2", MOUNT_PORT),
-                nodes: Vec::new(),
-                _disk: None,
-                _knfsd: None,
-            });
+            return Ok(Cache { mount: self.direct_mount(link.port()), nodes: Vec::new(), _disk: None, _knfsd: None });
         }
         if route == Route::Knfsd {
             let source = at(link.port(), "3", MOUNT_PORT);

@@ -1,0 +1,94 @@
+//! Records the calls that a kernel client makes for a job, directly at the source.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use anyhow::{Context, Result};
+use bytes::Bytes;
+use forebay_fixtures::link::{Link, by_record};
+use forebay_node::client::compound_reply;
+use forebay_proto::{
+    nfs4::{CompoundHeader, Op, OpReply},
+    rpc::Call,
+    xdr::{Reader, Xdr},
+};
+
+use crate::{
+    distance::{
+        jobs::{self, Job},
+        route::{Lab, Pass},
+    },
+    report::progress,
+};
+
+/// A COMPOUND without its SEQUENCE, and its results. One step stands for all READDIRs of a listing, because servers end
+/// their pages at different entries.
+#[derive(Debug)]
+pub(super) struct Step {
+    pub(super) ops: Vec<Op>,
+    pub(super) results: Vec<OpReply>,
+}
+
+#[derive(Debug)]
+pub(super) struct Recording {
+    pub(super) mount: Vec<Step>,
+    pub(super) job: Vec<Step>,
+}
+
+impl Recording {
+    pub(super) fn of(lab: &Lab, job: Job) -> Result<Self> {
+        let records: [Arc<Mutex<Vec<Bytes>>>; 2] = Default::default();
+        let shared = records.clone();
+        let tap = |records: Arc<Mutex<Vec<Bytes>>>| {
+            by_record(move |record| {
+                records.lock().unwrap_or_else(PoisonError::into_inner).push(record.clone());
+                Some(record)
+            })
+        };
+        let recorder =
+            Link::start(([127, 0, 0, 1], 0).into(), &[lab.link.address], move |_, _| shared.clone().map(tap))?;
+        jobs::run(lab, &lab.direct_mount(recorder.address.port()), Pass::Cold, &[job], |_, _, _| ())?;
+        let [calls, replies] =
+            records.map(|records| std::mem::take(&mut *records.lock().unwrap_or_else(PoisonError::into_inner)));
+        let mut mount = steps(calls, replies);
+        let enters_job = |op: &Op| matches!(op, Op::Lookup(lookup) if lookup.name.starts_with(b"job="));
+        let first = mount.iter().position(|step| step.ops.iter().any(enters_job)).context("the job made no call")?;
+        let steps = mount.split_off(first);
+        progress(&format!("recorded {}: {} calls", job.title(), steps.len()));
+        Ok(Self { mount, job: steps })
+    }
+}
+
+/// The calls that work on files, in their order. Replaying clients manage their own sessions.
+fn steps(calls: Vec<Bytes>, replies: Vec<Bytes>) -> Vec<Step> {
+    let mut replies: HashMap<_, _> = replies.into_iter().map(|reply| (reply.slice(..4), reply)).collect();
+    let mut steps: Vec<Step> = Vec::new();
+    for step in calls.into_iter().filter_map(|call| step(replies.remove(&call[..4])?, call)) {
+        match (&step.ops[..], step.results.last()) {
+            ([directory, Op::ReadDir(next)], Some(OpReply::ReadDir(Ok(page)))) if next.cookie != 0 => {
+                let earlier = steps.iter_mut().rev().filter(|earlier| earlier.ops[0] == *directory);
+                let listing =
+                    earlier.filter_map(|earlier| earlier.results.last_mut()).find_map(|result| match result {
+                        OpReply::ReadDir(Ok(listing)) => Some(listing),
+                        _ => None,
+                    });
+                if let Some(listing) = listing {
+                    listing.entries.extend(page.entries.iter().cloned());
+                }
+            }
+            _ => steps.push(step),
+        }
+    }
+    steps
+}
+
+fn step(reply: Bytes, call: Bytes) -> Option<Step> {
+    let mut arguments = Call::decode(Reader::new(call)).ok()?.arguments;
+    let header = CompoundHeader::decode(&mut arguments).ok()?;
+    let ops = (0..header.operations).map(|_| Op::decode(&mut arguments).ok()).collect::<Option<Vec<_>>>()?;
+    let [Op::Sequence(_), ops @ ..] = &ops[..] else { return None };
+    let results = compound_reply(reply).ok()?.1.into_iter().skip(1).collect();
+    matches!(ops.first()?, Op::PutFh(_) | Op::PutRootFh(())).then(|| Step { ops: ops.to_vec(), results })
+}
