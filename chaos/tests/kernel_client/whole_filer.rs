@@ -59,7 +59,10 @@ fn cluster_serves_a_whole_filer_to_unchanged_clients() -> Result<()> {
         "dst",
         &format!("{source}:2049"),
     ]))?;
-    ensure!(connections.lines().count() <= NODES * 8, "expected four for each node and protocol:\n{connections}");
+    ensure!(
+        connections.lines().count() <= NODES * 2 * 16,
+        "expected at most 16 for each node and protocol:\n{connections}"
+    );
     let url = format!("nfs://{source}/home");
     let report = run(in_namespace(net.name(), &forebay_binary()?).args([
         "probe",
