@@ -18,7 +18,7 @@ use tokio::{
 };
 
 /// A call holds up the next one for at most this long, because the source may have lost or postponed it.
-const PATIENCE: Duration = Duration::from_secs(1);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Outcome = Option<Arc<dyn Any + Send + Sync>>;
 
@@ -73,7 +73,7 @@ impl<K> SharedCalls<K> {
 
 impl<K: Clone + Eq + Hash> SharedCalls<K> {
     /// Runs `operation`, or returns the result of another caller's with the same key that began after this call did.
-    /// The operation must therefore judge freshness by the time at which it runs, not by when its caller arrived.
+    /// The operation must therefore validate cached state as of the time at which it runs, not as of its caller's arrival.
     pub async fn share<V, F>(&self, key: K, operation: impl FnOnce() -> F) -> V
     where
         V: Clone + Send + Sync + 'static,
@@ -108,7 +108,9 @@ impl<K: Clone + Eq + Hash> SharedCalls<K> {
         let arrived = *arrived.get_or_insert(table.begun);
         match table.running.get(key) {
             Some(call) if call.number > arrived => Turn::Join(call.outcome.subscribe()),
-            Some(call) if now < call.began + PATIENCE => Turn::Wait(call.outcome.subscribe(), call.began + PATIENCE),
+            Some(call) if now < call.began + WAIT_TIMEOUT => {
+                Turn::Wait(call.outcome.subscribe(), call.began + WAIT_TIMEOUT)
+            }
             _ => {
                 table.begun += 1;
                 let (number, outcome) = (table.begun, watch::Sender::new(None));
@@ -148,8 +150,8 @@ mod tests {
             let mut callers = JoinSet::new();
             for _ in 0..300 {
                 let (state, arrival) = (state.clone(), Duration::from_millis(random.u64(..700)));
-                let latency = if random.u8(..20) == 0 { 5 * PATIENCE } else { ROUND_TRIP };
-                let limit = if random.u8(..5) == 0 { ROUND_TRIP / 2 } else { 7 * PATIENCE };
+                let latency = if random.u8(..20) == 0 { 5 * WAIT_TIMEOUT } else { ROUND_TRIP };
+                let limit = if random.u8(..5) == 0 { ROUND_TRIP / 2 } else { 7 * WAIT_TIMEOUT };
                 callers.spawn(async move {
                     let (calls, version, requests) = &*state;
                     sleep(arrival).await;
@@ -179,7 +181,7 @@ mod tests {
         tokio::select! {
             biased;
             _ = calls.share("a", std::future::pending::<Duration>) => unreachable!(),
-            waits = async { (call("b").await, call("a").await) } => assert_eq!(waits, (Duration::ZERO, PATIENCE)),
+            waits = async { (call("b").await, call("a").await) } => assert_eq!(waits, (Duration::ZERO, WAIT_TIMEOUT)),
         }
     }
 }

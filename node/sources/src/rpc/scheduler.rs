@@ -22,7 +22,7 @@ pub(crate) const AUTOMATIC: usize = 0;
 pub(crate) const CONNECTIONS_MAX: usize = 16;
 /// One for small calls and four for transfers.
 const CONNECTIONS_INITIAL: usize = 5;
-/// As before, with four for each direction.
+/// One for small calls, four for READs and four for WRITEs.
 const CONNECTIONS_DUPLEX: usize = 9;
 /// A connection with this many bytes in flight is near the limit of Linux's default socket buffers.
 const CONNECTION_BYTES: usize = 2 << 20;
