@@ -256,7 +256,7 @@ async fn hedge_delay_follows_peer_latency() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn draining_node_completes_started_requests() {
-    let release = Arc::new(Notify::new());
+    let release = Arc::new(tokio::sync::Semaphore::new(0));
     let provider = {
         let release = release.clone();
         // Generate the data first: under emulation that would use up the node's drain timeout.
@@ -264,7 +264,7 @@ async fn draining_node_completes_started_requests() {
         Provider::new(move |_, _| {
             let (release, data) = (release.clone(), Provided::Data { bytes: bytes.clone(), eof: false });
             async move {
-                release.notified().await;
+                release.acquire().await.unwrap().forget();
                 data
             }
         })
@@ -276,7 +276,9 @@ async fn draining_node_completes_started_requests() {
         node.drain();
         // Queued requests are refused before the started ones complete.
         node.metrics.until("forebay_peer_served_total{outcome=\"refused\"}", |count| count == 4.0).await;
-        release.notify_waiters();
+        // So is one that arrives during the drain.
+        assert_eq!(client.peer.fetch(EPOCH, whole(12), TIMEOUT).await, Ok(Fetched::Refused(Refusal::Draining)));
+        release.add_permits(8);
         node.stop().await
     };
     let (results, metrics) = tokio::join!(requests, draining);

@@ -144,7 +144,7 @@ impl<'a> ServerConnection<'a> {
                 self.wire.finish().await;
                 return Ok(());
             }
-            let receive = !self.draining && self.has_reply_capacity();
+            let receive = self.has_reply_capacity();
             tokio::select! {
                 step = self.wire.step(receive, None) => match step? {
                     Step::End => return Ok(()),
@@ -165,7 +165,7 @@ impl<'a> ServerConnection<'a> {
 
     /// Parses the buffered requests, pausing while too many replies are unsent.
     fn read_requests(&mut self) -> Result<(), ConnectionError> {
-        while !self.draining && self.has_reply_capacity() {
+        while self.has_reply_capacity() {
             let Some(request) = take_head::<Request>(&mut self.wire.input)? else { return Ok(()) };
             let Request { id, epoch, op } = request;
             match op {
@@ -191,7 +191,11 @@ impl<'a> ServerConnection<'a> {
         if self.in_flight.insert(request.id, None).is_some() {
             return Err(ConnectionError::DuplicateId(request.id));
         }
-        self.queued[queue_index(request.fetch.priority)].push_back(request);
+        if self.draining {
+            self.send_result(request.id, Some(Provided::Refused(Refusal::Draining)));
+        } else {
+            self.queued[queue_index(request.fetch.priority)].push_back(request);
+        }
         Ok(())
     }
 
@@ -325,7 +329,7 @@ impl<'a> ServerConnection<'a> {
         self.wire.push(frame(&Reply { id, answer }));
     }
 
-    /// Starts draining, and refuses the requests that have not started.
+    /// Starts draining, and refuses the requests that have not started. Later ones are refused on arrival.
     fn refuse_queued(&mut self) {
         self.draining = true;
         let queued: Vec<_> = self.queued.iter_mut().flat_map(std::mem::take).collect();
