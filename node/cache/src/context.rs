@@ -6,8 +6,8 @@ use std::sync::{
 };
 
 use bytes::Bytes;
+use forebay_percore::ReadMostly;
 use forebay_vfs::{Credentials, remote::RemoteSource, shared_calls::SharedCalls};
-use parking_lot::RwLock;
 
 use crate::{CachedOptions, Policy, counters::CachedCounters, ledger::Ledger, ownership::Ownership, waits::Waits};
 
@@ -39,7 +39,7 @@ pub(crate) struct Context {
     misses: SharedCalls<(Miss, u128, Credentials)>,
 
     /// Locked only to copy or replace the value.
-    options: RwLock<CachedOptions>,
+    options: ReadMostly<CachedOptions>,
 }
 
 impl Context {
@@ -58,7 +58,7 @@ impl Context {
             is_prefetching: AtomicBool::new(true),
             misses: SharedCalls::default(),
             ownership,
-            options: RwLock::new(options),
+            options: ReadMostly::new(options),
         }
     }
 

@@ -30,6 +30,7 @@ use forebay_cluster::{
     rpc::{self, Encoding, Rpc, Service},
 };
 use forebay_meta::state::{FileKey, NodeId, NodeState};
+use forebay_percore::ReadMostly;
 use forebay_proto::cluster::{Ring as Placement, Stripe};
 use forebay_telemetry::panics::permanent;
 use forebay_vfs::{FileAttributes, ObjectId, SourceError};
@@ -49,6 +50,8 @@ pub use crate::compat::coherence::*;
 
 /// Number of nodes reported as locations of a stripe: the stripe owner and two successors.
 const DATA_HOLDERS_MAX: usize = 3;
+/// Each grant and invalidation locks all shards of the state, and each hit only one.
+const LOCK_SHARDS_MAX: usize = 16;
 /// Interval at which leases and handoffs are checked.
 const TICK: Duration = Duration::from_millis(TICK_MS);
 /// Ticks between sweeps for delegation records of removed clients.
@@ -122,7 +125,7 @@ pub struct Coherence {
     pub(super) control: Arc<dyn Control>,
     started: Instant,
     /// Read-locked by every client call.
-    pub(super) inner: RwLock<Inner>,
+    pub(super) inner: ReadMostly<Inner>,
     pub(super) changed: Notify,
     /// Publishes the current ring epoch to tasks that wait for a ring change.
     pub(super) ring_epoch: watch::Sender<u64>,
@@ -183,7 +186,7 @@ impl Coherence {
             me,
             control,
             started: Instant::now(),
-            inner: RwLock::new(inner),
+            inner: ReadMostly::with_shards_max(inner, LOCK_SHARDS_MAX),
             changed: Notify::new(),
             ring_epoch: watch::Sender::new(0),
             caches: RwLock::default(),

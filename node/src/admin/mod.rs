@@ -294,6 +294,7 @@ async fn render(State(state): State<AdminState>) -> String {
     }
     let network = state.network.render() + &problems::render(&state) + &process_metrics::render(&state);
     let server = state.server.metrics.render() + &state.server.namespace.render_metrics();
+    forebay_telemetry::recorder::flush();
     exposition::complete(&(without_removed_peers(&state.metrics.render(), &state.server) + &server + &network))
 }
 

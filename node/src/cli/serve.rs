@@ -256,7 +256,10 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     if let Err(error) = source::local::drop_resource_capability() {
         tracing::warn!(%error, "cannot drop CAP_SYS_RESOURCE; clients may exceed disk quotas");
     }
-    let metrics = PrometheusBuilder::new().install_recorder()?;
+    let exporter = PrometheusBuilder::new().build_recorder();
+    let metrics = exporter.handle();
+    ::metrics::set_global_recorder(forebay_telemetry::recorder::sharded(exporter))
+        .map_err(|_| anyhow::anyhow!("a metrics recorder is already installed"))?;
     let is_local = |export: &ExportConfig| matches!(export.source, SourceConfig::Local(_));
     let runtime = super::runtime(config.exports.iter().any(is_local))?;
     let result = runtime.block_on(async {

@@ -5,5 +5,6 @@
 mod compat;
 pub mod metrics;
 pub mod panics;
+pub mod recorder;
 pub mod text;
 pub mod trace;

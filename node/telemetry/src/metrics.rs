@@ -5,10 +5,11 @@
 
 use std::{
     fmt::Write as _,
-    sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering},
+    sync::atomic::{AtomicI64, AtomicU64, Ordering},
     time::{Duration, Instant},
 };
 
+use forebay_percore::{Sum, own, shards};
 use metrics::{Counter, Gauge};
 
 #[doc(hidden)]
@@ -43,23 +44,13 @@ impl Stopwatch {
     }
 }
 
-/// Shards per histogram. Threads are spread over them to avoid contention for one cache line.
-const SHARDS: usize = 16;
-
-thread_local! {
-    static SHARD: usize = {
-        static THREADS: AtomicUsize = AtomicUsize::new(0);
-        THREADS.fetch_add(1, Ordering::Relaxed) % SHARDS
-    };
-}
-
 /// A latency histogram. The number of its shards is a power of two.
 #[derive(Debug)]
 pub struct Histogram(Box<[Shard]>);
 
 impl Default for Histogram {
     fn default() -> Self {
-        Self((0..SHARDS).map(|_| Shard::default()).collect())
+        Self((0..shards()).map(|_| Shard::default()).collect())
     }
 }
 
@@ -71,7 +62,7 @@ struct Shard {
 }
 
 impl Histogram {
-    /// A histogram of a sixteenth of the size, for events that are too rare to contend.
+    /// A histogram with one shard, for events that are too rare to contend.
     pub fn unsharded() -> Self {
         Self(Box::new([Shard::default()]))
     }
@@ -79,7 +70,7 @@ impl Histogram {
     pub fn record(&self, time: Duration) {
         let ns = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         let index = BOUNDS_US.iter().position(|bound| ns <= bound * 1000).unwrap_or(BOUNDS_US.len());
-        let shard = &self.0[SHARD.with(|shard| *shard) & (self.0.len() - 1)];
+        let shard = own(&self.0);
         shard.buckets[index].fetch_add(1, Ordering::Relaxed);
         shard.sum_ns.fetch_add(ns, Ordering::Relaxed);
     }
@@ -114,25 +105,25 @@ impl Histogram {
 #[derive(Debug)]
 pub struct Count {
     handle: Counter,
-    value: AtomicU64,
+    value: Sum,
 }
 
 impl Count {
     /// Creates a counter that is exported through `handle`.
     pub fn new(handle: Counter) -> Self {
-        Self { handle, value: AtomicU64::new(0) }
+        Self { handle, value: Sum::default() }
     }
 
     pub fn increment(&self, count: u64) {
         if count != 0 {
             self.handle.increment(count);
-            self.value.fetch_add(count, Ordering::Relaxed);
+            self.value.add(count);
         }
     }
 
     /// The sum so far.
     pub fn sum(&self) -> u64 {
-        self.value.load(Ordering::Relaxed)
+        self.value.get()
     }
 }
 

@@ -60,12 +60,22 @@ pub struct AttrEncoder<'a> {
     space: Option<SpaceAttributes>,
     lease_seconds: u32,
     buffer: BytesMut,
+    /// The last entry's file system, and whether all its handles are in the table.
+    file_system: Option<(u32, bool)>,
 }
 
 impl<'a> AttrEncoder<'a> {
     /// `space` has the file system's space attributes, if `mask` needs them.
     pub fn new(namespace: &'a Namespace, mask: Bitmap, space: Option<SpaceAttributes>, lease_seconds: u32) -> Self {
-        Self { namespace, mask, is_fast: supports(&mask), space, lease_seconds, buffer: BytesMut::new() }
+        Self {
+            namespace,
+            mask,
+            is_fast: supports(&mask),
+            space,
+            lease_seconds,
+            buffer: BytesMut::new(),
+            file_system: None,
+        }
     }
 
     /// As [`attributes::of_file`].
@@ -80,7 +90,9 @@ impl<'a> AttrEncoder<'a> {
     /// As [`attributes::of_entry`].
     pub fn of_entry(&mut self, fsid: u32, id: &ObjectId, attrs: &FileAttributes) -> Result<Fattr, Status> {
         if self.is_fast {
-            let handle = self.mask.has(Attr::FileHandle).then(|| self.namespace.wire_handle(fsid, &id.handle));
+            self.file_system.take_if(|(last, _)| *last != fsid);
+            let on = *self.file_system.get_or_insert_with(|| (fsid, self.namespace.tables_all_handles(fsid)));
+            let handle = self.mask.has(Attr::FileHandle).then(|| self.namespace.wire_handle_on(on, &id.handle));
             let (handle, links, mounted_on) = (handle.transpose()?, attrs.links, attrs.mounted_on_fileid);
             return self.put(&Values { fsid, attrs, handle, links, mounted_on });
         }

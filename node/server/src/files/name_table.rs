@@ -3,7 +3,10 @@
 //! The table has a fixed size and is a hint: a name may be missing or out of date. A name that is in use resists
 //! replacement for a few collisions, so a scan of a large tree does not displace it.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::{
+    sync::atomic::{AtomicU64, Ordering},
+    time::Instant,
+};
 
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
@@ -11,6 +14,9 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::key::StateKey;
 
 const SLOTS: usize = 1 << 16;
+const PAGES: usize = 1 << 10;
+/// The names of an unchanged page are added once in this many seconds, however many clients list it.
+const PAGE_SECONDS: u64 = 4;
 /// The collisions that a name survives after its file was used.
 const CREDIT: u8 = 8;
 /// Also ends a cycle, which outdated names can form.
@@ -48,7 +54,12 @@ struct Slot {
     name: Mutex<Name>,
 }
 
-pub(crate) struct NameTable(Box<[Slot]>);
+pub(crate) struct NameTable {
+    slots: Box<[Slot]>,
+    /// Digests of the pages whose names were added lately.
+    pages: Box<[AtomicU64]>,
+    created: Instant,
+}
 
 impl std::fmt::Debug for NameTable {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -58,13 +69,27 @@ impl std::fmt::Debug for NameTable {
 
 impl Default for NameTable {
     fn default() -> Self {
-        Self((0..SLOTS).map(|_| Slot::default()).collect())
+        Self {
+            slots: (0..SLOTS).map(|_| Slot::default()).collect(),
+            pages: (0..PAGES).map(|_| AtomicU64::new(0)).collect(),
+            created: Instant::now(),
+        }
     }
 }
 
 impl NameTable {
     fn slot(&self, key: NameKey) -> &Slot {
-        &self.0[key.0 as usize % SLOTS]
+        &self.slots[key.0 as usize % SLOTS]
+    }
+
+    /// Records that the directory page with this digest is being listed. Returns whether its names should be added.
+    pub(crate) fn is_page_due(&self, page: u64) -> bool {
+        let (slot, period) = (&self.pages[page as usize % PAGES], self.created.elapsed().as_secs() / PAGE_SECONDS);
+        let is_due = slot.load(Ordering::Relaxed) != page ^ period;
+        if is_due {
+            slot.store(page ^ period, Ordering::Relaxed);
+        }
+        is_due
     }
 
     /// Takes no lock if the file has this name already.

@@ -17,9 +17,9 @@ use forebay_meta::{
     Command, MetadataStore, Reply,
     state::{FsidKey, Identity},
 };
+use forebay_percore::ReadMostly;
 use forebay_proto::nfs4::{FileHandle, Status};
 use forebay_vfs::{Credentials, SourceFsid, SourceHandle, volume::Object};
-use parking_lot::RwLock;
 use xxhash_rust::xxh3::xxh3_64;
 
 pub(crate) use self::walk::Authority;
@@ -62,11 +62,11 @@ impl FsidIndex {
 #[derive(Debug)]
 pub struct Namespace {
     /// The current tree. The lock is held only briefly, mostly to clone or replace the pointer.
-    tree: RwLock<Arc<Tree>>,
+    tree: ReadMostly<Arc<Tree>>,
     codec: HandleCodec,
     pub(super) table: HandleTable,
     pub(super) metadata: MetadataStore,
-    fsids: RwLock<FsidIndex>,
+    fsids: ReadMostly<FsidIndex>,
     fsid_major: u64,
     layouts_enabled: AtomicBool,
     looks_up_groups: AtomicBool,
@@ -86,11 +86,11 @@ impl Namespace {
             mount_points: MountPoints::default(),
             referrals: OnceLock::new(),
             names: Arc::default(),
-            tree: RwLock::new(Arc::new(tree)),
+            tree: ReadMostly::new(Arc::new(tree)),
             codec: HandleCodec::new(&identity.handle_key),
             table: HandleTable::new(metadata.clone(), &identity.handle_key),
             metadata,
-            fsids: RwLock::default(),
+            fsids: ReadMostly::default(),
             fsid_major: xxh3_64(identity.cluster.as_bytes()),
             layouts_enabled: AtomicBool::new(false),
             looks_up_groups,
@@ -284,7 +284,16 @@ impl Namespace {
 
     /// Like [`Namespace::file_handle`], without an allocation.
     pub fn wire_handle(&self, fsid: u32, handle: &SourceHandle) -> Result<WireHandle, Status> {
-        let wire = match self.is_tabled(fsid, handle) {
+        self.wire_handle_on((fsid, self.tables_all_handles(fsid)), handle)
+    }
+
+    /// Like [`Namespace::wire_handle`], with the result of [`Namespace::tables_all_handles`].
+    pub(super) fn wire_handle_on(
+        &self,
+        (fsid, tables_all): (u32, bool),
+        handle: &SourceHandle,
+    ) -> Result<WireHandle, Status> {
+        let wire = match tables_all || handle.as_bytes().len() > INLINE_MAX {
             true => self.codec.wire(&Parsed::Table(fsid, self.table.key_for(fsid, handle)?)),
             false => self.codec.inline(fsid, handle),
         };
@@ -328,16 +337,16 @@ impl Namespace {
     }
 
     pub(super) fn is_tabled(&self, fsid: u32, handle: &SourceHandle) -> bool {
-        if handle.as_bytes().len() > INLINE_MAX {
-            return true;
-        }
-        let tree = self.tree.read();
-        if !tree.has_table_exports() {
+        handle.as_bytes().len() > INLINE_MAX || self.tables_all_handles(fsid)
+    }
+
+    /// Whether even the short handles of a file system are in the table.
+    pub(super) fn tables_all_handles(&self, fsid: u32) -> bool {
+        if !self.tree.read().has_table_exports() {
             return false;
         }
-        let tree = tree.clone();
         let export = self.fsids.read().by_index.get(&fsid).map(|key| key.0);
-        export.and_then(|id| tree.export(id)).is_some_and(|export| export.options.table_handles)
+        export.is_some_and(|id| self.tree.read().export(id).is_some_and(|export| export.options.table_handles))
     }
 
     /// Whether any handle awaits registration in the metadata store.

@@ -18,7 +18,7 @@ use forebay_vfs::{
     volume::{EntrySink, FileAt, ListLimits, MaxAge, NameIn, Object, PinnedFile, Volume, WriteDone},
 };
 
-use xxhash_rust::xxh3::xxh3_128;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::{Caller, Export, HIDDEN_DIRECTORY, key::StateKey, name_table::Parent};
 
@@ -68,6 +68,14 @@ impl ExportObject {
             let parent = || Parent { key: self.key().into(), is_root: self.file.is_root() };
             names.add(StateKey::of(self.fsid, handle).into(), parent, name);
         }
+    }
+
+    /// Whether the names in a page of this directory should be recorded. They are if its version is not cached.
+    fn is_page_due(&self, cookie: u64, limits: ListLimits) -> bool {
+        let cached = self.volume().cached_attributes(&*self.file, MaxAge::Unlimited);
+        let (Some(names), Some(Ok(attributes))) = (self.export.names.get(), cached) else { return true };
+        let page = [self.key().0 as u64, attributes.change, cookie, limits.bytes as u64];
+        names.is_page_due(xxh3_64(page.map(u64::to_ne_bytes).as_flattened()))
     }
 
     /// The credentials with which the caller's operations on this object run.
@@ -391,11 +399,13 @@ impl ExportObject {
         want_objects: bool,
         sink: EntrySink<'_>,
     ) -> Result<bool, Status> {
+        let notes_names = want_objects && self.is_page_due(cookie, limits);
         let mut filtered = |entry: DirectoryEntry<Arc<dyn Object>>| {
             if self.is_hidden(&entry.name) {
                 return ControlFlow::Continue(());
             }
             match &entry.file {
+                _ if !notes_names => {}
                 Some(Ok(EntryObject::Open(file))) => self.note_name(file.handle_bytes(), &entry.name),
                 Some(Ok(EntryObject::Told { id, .. })) => self.note_name(id.handle.as_bytes(), &entry.name),
                 _ => {}
@@ -403,7 +413,7 @@ impl ExportObject {
             sink(entry)
         };
         // Filter only where it is needed, because entries are large and each sink copies them.
-        let sink: EntrySink<'_> = if self.file.is_root() || want_objects { &mut filtered } else { sink };
+        let sink: EntrySink<'_> = if self.file.is_root() || notes_names { &mut filtered } else { sink };
         let user = self.credentials(caller);
         Ok(self.volume().read_directory(&user, &self.file, cookie, limits, want_objects, sink).await?)
     }

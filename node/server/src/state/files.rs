@@ -5,6 +5,8 @@
 
 mod aliases;
 mod delegations;
+mod locking;
+mod opens;
 mod pins;
 mod unresolved;
 
@@ -23,10 +25,13 @@ use xxhash_rust::xxh3::xxh3_64;
 
 pub(crate) use self::aliases::Requested;
 pub use self::delegations::{DelegationInfo, DelegationKind, DelegationRequest, Need, RegistryId};
-use self::delegations::{Delegations, Totals, is_delegation};
+use self::{
+    delegations::{Delegations, Totals, is_delegation},
+    opens::{Open, Opens},
+};
 use super::{
     StateKey,
-    locks::{LockConflict, LockOwner, Range, Ranges},
+    locks::{LockConflict, LockOwner, Ranges},
 };
 #[doc(hidden)]
 pub use crate::compat::state_files::*;
@@ -53,22 +58,6 @@ pub struct ShareMode {
 type Other = [u8; 12];
 
 #[derive(Debug)]
-struct Open {
-    other: Other,
-    seqid: u32,
-    client: ClientId,
-    owner: Bytes,
-    access: ShareBits,
-    deny: ShareBits,
-    /// Bit `access * 4 + deny` for each OPEN since the last downgrade: what OPEN_DOWNGRADE may go back to.
-    history: u16,
-    /// The user who opened the file. As with a file descriptor, that user's calls need no further permission check.
-    uid: u32,
-    /// A placeholder for the open of an imported lock, until the client uses the real open stateid here.
-    is_placeholder: bool,
-}
-
-#[derive(Debug)]
 struct LockState {
     other: Other,
     seqid: u32,
@@ -76,16 +65,13 @@ struct LockState {
     open: Other,
 }
 
-/// Maximum number of in-doubt lock-owners per file. The locks of further ones are released with their clients.
-const IN_DOUBT_MAX: usize = 1_024;
-
 #[derive(Debug, Default)]
 struct FileState {
     /// The index of the file system that it is on.
     fsid: u32,
     /// Its inode number, once it has been locked.
     inode: Option<u64>,
-    opens: Vec<Open>,
+    opens: Opens,
     locks: Vec<LockState>,
     ranges: Ranges,
     /// Lock-owners whose requests are in doubt: the metadata store may have granted locks that this table lacks.
@@ -233,7 +219,7 @@ impl StateTable {
             if clients.is_empty() {
                 break;
             }
-            for open in shard.lock().files.values().flat_map(|state| &state.opens) {
+            for open in shard.lock().files.values().flat_map(|state| state.opens.iter()) {
                 clients.remove(&open.client);
             }
         }
@@ -363,7 +349,7 @@ impl FileTable {
             return false;
         }
         if self.stateids.contains_key(&stateid.other) {
-            self.learn_seqid(file, stateid);
+            self.learn_seqid(file, client, stateid);
             return false;
         }
         let is_lock = stateid.other[0] & LOCK_FLAG != 0;
@@ -382,13 +368,13 @@ impl FileTable {
             is_placeholder,
         };
         if !is_lock {
-            state.opens.push(opened(stateid.other, stateid.seqid, false));
+            state.opens.insert(opened(stateid.other, stateid.seqid, false));
         } else {
-            let existing = state.opens.iter().find(|open| open.client == client).map(|open| open.other);
+            let existing = state.opens.of(client).first().map(|open| open.other);
             let open = existing.unwrap_or(placeholder);
             if existing.is_none() {
                 // The client has not used its open stateid here yet, so create a placeholder.
-                state.opens.push(opened(placeholder, 1, true));
+                state.opens.insert(opened(placeholder, 1, true));
                 self.stateids.insert(placeholder, file);
             }
             let matching = owners().into_iter().find(|owner| owner_hash(owner) == stateid.other[8..]);
@@ -401,17 +387,20 @@ impl FileTable {
     }
 
     /// Sets the seqid of an imported stateid from the first call that has one. READ and WRITE send 0.
-    fn learn_seqid(&mut self, file: StateKey, stateid: &Stateid) {
+    fn learn_seqid(&mut self, file: StateKey, client: ClientId, stateid: &Stateid) {
         let Some(state) = self.files.get_mut(&file) else { return };
-        let open = state.opens.iter_mut().filter(|open| open.other == stateid.other).map(|open| &mut open.seqid);
+        let open = state.opens.find_mut(client, &stateid.other).map(|open| &mut open.seqid);
         let lock = state.locks.iter_mut().filter(|lock| lock.other == stateid.other).map(|lock| &mut lock.seqid);
-        open.chain(lock).filter(|seqid| **seqid == 0).for_each(|seqid| *seqid = stateid.seqid);
+        lock.chain(open).filter(|seqid| **seqid == 0).for_each(|seqid| *seqid = stateid.seqid);
     }
 
     /// Whether this is the client's last open of a file, not counting placeholders.
     pub fn is_last_open(&self, file: StateKey, client: ClientId, stateid: &Stateid) -> bool {
-        let opens = self.files.get(&file).map_or(&[][..], |state| &state.opens);
-        !opens.iter().any(|open| open.client == client && open.other != stateid.other && !open.is_placeholder)
+        !self.opens_of(file, client).iter().any(|open| open.other != stateid.other && !open.is_placeholder)
+    }
+
+    fn opens_of(&self, file: StateKey, client: ClientId) -> &[Open] {
+        self.files.get(&file).map_or(&[], |state| state.opens.of(client))
     }
 
     /// OPEN: creates an open, or upgrades the open-owner's existing one (RFC 8881 §9.7).
@@ -424,7 +413,7 @@ impl FileTable {
         }
         let is_own = |open: &Open| open.client == request.client && open.owner == request.owner;
         let conflicts = |open: &&Open| request.access & open.deny != 0 || request.deny & open.access != 0;
-        let conflict = state.opens.iter().filter(|open| !is_own(open)).find(conflicts).map(|open| open.client);
+        let conflict = state.opens.iter().filter(conflicts).find(|open| !is_own(open)).map(|open| open.client);
         if let Some(holder) = conflict {
             self.prune(file);
             return Err(Conflict::Held(holder, Denied::Share));
@@ -434,7 +423,7 @@ impl FileTable {
             return Err(Conflict::Delegated);
         }
         let history = 1_u16 << (request.access * 4 + request.deny);
-        if let Some(open) = state.opens.iter_mut().find(|open| is_own(open)) {
+        if let Some(open) = state.opens.of_mut(request.client).iter_mut().find(|open| is_own(open)) {
             open.access |= request.access;
             open.deny |= request.deny;
             open.history |= history;
@@ -445,15 +434,14 @@ impl FileTable {
         // The owner's bytes are copied: a slice would keep the whole call's record in memory as long as the open.
         let OpenRequest { client, owner, access, deny, uid, fsid: _ } = request;
         let owner = Bytes::copy_from_slice(&owner);
-        state.opens.push(Open { other, seqid: 1, client, owner, access, deny, history, uid, is_placeholder: false });
+        state.opens.insert(Open { other, seqid: 1, client, owner, access, deny, history, uid, is_placeholder: false });
         self.stateids.insert(other, file);
         Ok(Stateid { seqid: 1, other })
     }
 
     /// The access and deny bits of an open-owner's open of a file.
     pub fn open_bits(&self, file: StateKey, client: ClientId, owner: &[u8]) -> (ShareBits, ShareBits) {
-        let opens = self.files.get(&file).map_or(&[][..], |state| &state.opens);
-        let own = opens.iter().find(|open| open.client == client && open.owner == owner);
+        let own = self.opens_of(file, client).iter().find(|open| open.owner == owner);
         own.map_or((0, 0), |open| (open.access, open.deny))
     }
 
@@ -470,15 +458,6 @@ impl FileTable {
         others.find(|open| access & open.deny != 0 || deny & open.access != 0).map(|open| open.client)
     }
 
-    /// Records that the outcome of a lock-owner's request to the metadata store is unknown. Does nothing if the file
-    /// has no state or already has `IN_DOUBT_MAX` such owners.
-    pub fn mark_in_doubt(&mut self, file: StateKey, owner: &Arc<LockOwner>) {
-        let Some(state) = self.files.get_mut(&file) else { return };
-        if state.in_doubt.len() < IN_DOUBT_MAX && !state.in_doubt.contains(owner) {
-            state.in_doubt.push(owner.clone());
-        }
-    }
-
     /// Returns an open's owner, its deny bits, and the lock-owners to release with it, including those in doubt.
     pub fn of_open(
         &self,
@@ -487,32 +466,12 @@ impl FileTable {
         stateid: &Stateid,
     ) -> Result<(Bytes, ShareBits, Vec<Arc<LockOwner>>), Status> {
         let state = self.files.get(&file).ok_or(Status::BadStateid)?;
-        let open = state.opens.iter().find(|open| open.other == stateid.other && open.client == client);
-        let open = open.ok_or(Status::BadStateid)?;
+        let open = state.opens.find(client, &stateid.other).ok_or(Status::BadStateid)?;
         check_seqid(stateid.seqid, open.seqid)?;
         let held = state.locks.iter().filter(|lock| lock.open == open.other && state.ranges.holds(&lock.owner));
         let in_doubt = state.in_doubt.iter().filter(|owner| owner.client == client && !state.ranges.holds(owner));
         let lockers = held.map(|lock| &lock.owner).chain(in_doubt).cloned().collect();
         Ok((open.owner.clone(), open.deny, lockers))
-    }
-
-    /// Returns the lock-owner of a lock stateid. Unless `write` is `None`, the open must allow that kind of lock.
-    pub fn lock_owner(
-        &self,
-        file: StateKey,
-        client: ClientId,
-        stateid: &Stateid,
-        write: Option<bool>,
-    ) -> Result<Arc<LockOwner>, Status> {
-        let state = self.files.get(&file).ok_or(Status::BadStateid)?;
-        let lock = state.locks.iter().find(|lock| lock.other == stateid.other && lock.owner.client == client);
-        let lock = lock.ok_or(Status::BadStateid)?;
-        check_seqid(stateid.seqid, lock.seqid)?;
-        let open = state.opens.iter().find(|open| open.other == lock.open).ok_or(Status::BadStateid)?;
-        if write.is_some_and(|write| open.access & lock_access(write) == 0) {
-            return Err(Status::OpenMode);
-        }
-        Ok(lock.owner.clone())
     }
 
     /// CLOSE: removes the open and its locks. After the last open it returns the file's pin. Dropping that may wait for
@@ -524,20 +483,14 @@ impl FileTable {
         stateid: &Stateid,
     ) -> Result<Option<Box<dyn OpenPin>>, Status> {
         let state = self.files.get_mut(&file).ok_or(Status::BadStateid)?;
-        let index = state.opens.iter().position(|open| open.other == stateid.other && open.client == client);
-        let index = index.ok_or(Status::BadStateid)?;
-        check_seqid(stateid.seqid, state.opens[index].seqid)?;
-        let closed = state.opens.swap_remove(index);
+        let closed = state.opens.find(client, &stateid.other).ok_or(Status::BadStateid)?;
+        check_seqid(stateid.seqid, closed.seqid)?;
         if closed.access & open::ACCESS_WRITE != 0 {
             self.delegations.closed_by(file, client);
         }
         state.in_doubt.retain(|owner| owner.client != client);
-        let mut removed = vec![stateid.other];
-        let is_own = |open: &&Open| open.client == client;
-        if state.opens.iter().filter(is_own).all(|open| open.is_placeholder) {
-            removed.extend(state.opens.iter().filter(is_own).map(|open| open.other));
-            state.opens.retain(|open| open.client != client);
-        }
+        let is_last = state.opens.of(client).iter().all(|open| open.other == stateid.other || open.is_placeholder);
+        let removed = state.opens.remove(client, |open| is_last || open.other == stateid.other);
         let (stateids, ranges) = (&mut self.stateids, &mut state.ranges);
         for other in &removed {
             stateids.remove(other);
@@ -563,8 +516,7 @@ impl FileTable {
         deny: ShareBits,
     ) -> Result<Stateid, Status> {
         let state = self.files.get_mut(&file).ok_or(Status::BadStateid)?;
-        let open = state.opens.iter_mut().find(|open| open.other == stateid.other && open.client == client);
-        let open = open.ok_or(Status::BadStateid)?;
+        let open = state.opens.find_mut(client, &stateid.other).ok_or(Status::BadStateid)?;
         check_seqid(stateid.seqid, open.seqid)?;
         let within = |bits: u32| (bits / 4) & !access == 0 && (bits % 4) & !deny == 0;
         let parts = (0..16_u32).filter(|&bits| open.history & (1 << bits) != 0 && within(bits));
@@ -587,140 +539,22 @@ impl FileTable {
             return self.granted_by_delegation(file, client, stateid);
         }
         let state = self.files.get(&file).ok_or(Status::BadStateid)?;
-        let open = match state.locks.iter().find(|lock| lock.other == stateid.other && lock.owner.client == client) {
-            Some(lock) => {
-                check_seqid(stateid.seqid, lock.seqid)?;
-                state.opens.iter().find(|open| open.other == lock.open)
-            }
+        let (open, seqid) = match state.opens.find(client, &stateid.other) {
+            Some(open) => (open, open.seqid),
             None => {
-                let open = state.opens.iter().find(|open| open.other == stateid.other && open.client == client);
-                check_seqid(stateid.seqid, open.ok_or(Status::BadStateid)?.seqid)?;
-                open
+                let lock = state.locks.iter().find(|lock| lock.other == stateid.other && lock.owner.client == client);
+                let found = lock.and_then(|lock| Some((state.opens.find(client, &lock.open)?, lock.seqid)));
+                found.ok_or(Status::BadStateid)?
             }
         };
-        open.map(|open| StateidAccess { access: open.access, uid: open.uid }).ok_or(Status::BadStateid)
+        check_seqid(stateid.seqid, seqid)?;
+        Ok(StateidAccess { access: open.access, uid: open.uid })
     }
 
     /// Returns a client whose deny mode forbids this access without an open.
     pub fn denied(&self, file: StateKey, access: ShareBits) -> Option<ClientId> {
         let state = self.files.get(&file)?;
         state.opens.iter().find(|open| open.deny & access != 0).map(|open| open.client)
-    }
-
-    /// LOCK by an owner that has no lock stateid for this open yet.
-    pub fn lock_new(
-        &mut self,
-        file: StateKey,
-        open: &Stateid,
-        owner: LockOwner,
-        range: Range,
-        write: bool,
-    ) -> Result<Stateid, Conflict> {
-        self.check_lock_open(file, owner.client, open, write)?;
-        let other = self.new_lock_other(&owner.owner);
-        let state = self.files.get_mut(&file).ok_or(Status::BadStateid)?;
-        if let Some(held) = state.ranges.conflict(&owner, range, write) {
-            return Err(Conflict::Held(held.owner.client, Denied::Lock(held)));
-        }
-        let existing = state.locks.iter_mut().find(|lock| *lock.owner == owner && lock.open == open.other);
-        let lock = match existing {
-            Some(lock) => {
-                lock.seqid = next_seqid(lock.seqid);
-                lock
-            }
-            None => {
-                let owner = LockOwner { owner: Bytes::copy_from_slice(&owner.owner), ..owner };
-                self.stateids.insert(other, file);
-                let lock = LockState { other, seqid: 1, owner: Arc::new(owner), open: open.other };
-                state.locks.push(lock);
-                state.locks.last_mut().expect("pushed in the line above")
-            }
-        };
-        state.ranges.lock(&lock.owner, range, write);
-        Ok(Stateid { seqid: lock.seqid, other: lock.other })
-    }
-
-    /// LOCK by an owner that has a lock stateid.
-    pub fn lock_more(
-        &mut self,
-        file: StateKey,
-        client: ClientId,
-        stateid: &Stateid,
-        range: Range,
-        write: bool,
-    ) -> Result<Stateid, Conflict> {
-        let state = self.files.get_mut(&file).ok_or(Status::BadStateid)?;
-        let lock = find_lock(&mut state.locks, client, stateid)?;
-        let open = state.opens.iter().find(|open| open.other == lock.open).ok_or(Status::BadStateid)?;
-        if open.access & lock_access(write) == 0 {
-            return Err(Conflict::Status(Status::OpenMode));
-        }
-        if let Some(held) = state.ranges.conflict(&lock.owner, range, write) {
-            return Err(Conflict::Held(held.owner.client, Denied::Lock(held)));
-        }
-        lock.seqid = next_seqid(lock.seqid);
-        state.ranges.lock(&lock.owner, range, write);
-        Ok(Stateid { seqid: lock.seqid, other: lock.other })
-    }
-
-    /// Removes local locks that conflict with one that the metadata store has granted, since they are obsolete.
-    pub fn drop_conflicting(&mut self, file: StateKey, owner: &LockOwner, range: Range, write: bool) {
-        if let Some(state) = self.files.get_mut(&file) {
-            state.ranges.drop_conflicting(owner, range, write);
-        }
-    }
-
-    /// Whether a lock-owner holds any part of a range, according to this table.
-    pub fn holds_any_of(&self, file: StateKey, owner: &LockOwner, range: Range) -> bool {
-        self.files.get(&file).is_some_and(|state| state.ranges.holds_any_of(owner, range))
-    }
-
-    /// Checks that an open stateid is valid and allows this kind of lock.
-    pub fn check_lock_open(&self, file: StateKey, client: ClientId, open: &Stateid, write: bool) -> Result<(), Status> {
-        let state = self.files.get(&file).ok_or(Status::BadStateid)?;
-        let found = state.opens.iter().find(|found| found.other == open.other && found.client == client);
-        let found = found.ok_or(Status::BadStateid)?;
-        check_seqid(open.seqid, found.seqid)?;
-        if found.access & lock_access(write) == 0 { Err(Status::OpenMode) } else { Ok(()) }
-    }
-
-    /// LOCKT: returns a conflicting lock, if any.
-    pub fn test_lock(&self, file: StateKey, owner: &LockOwner, range: Range, write: bool) -> Option<LockConflict> {
-        self.files.get(&file)?.ranges.conflict(owner, range, write)
-    }
-
-    pub fn unlock(
-        &mut self,
-        file: StateKey,
-        client: ClientId,
-        stateid: &Stateid,
-        range: Range,
-    ) -> Result<Stateid, Status> {
-        let state = self.files.get_mut(&file).ok_or(Status::BadStateid)?;
-        let lock = find_lock(&mut state.locks, client, stateid)?;
-        lock.seqid = next_seqid(lock.seqid);
-        state.ranges.unlock(&lock.owner, range);
-        Ok(Stateid { seqid: lock.seqid, other: lock.other })
-    }
-
-    /// FREE_STATEID. Only a lock stateid without locks can be freed (RFC 8881 §18.38.3).
-    pub fn free(&mut self, client: ClientId, stateid: &Stateid) -> Result<(), Status> {
-        let file = *self.stateids.get(&stateid.other).ok_or(Status::BadStateid)?;
-        if is_delegation(&stateid.other) {
-            return Err(Status::LocksHeld);
-        }
-        let state = self.files.get_mut(&file).ok_or(Status::BadStateid)?;
-        if state.opens.iter().any(|open| open.other == stateid.other && open.client == client) {
-            return Err(Status::LocksHeld);
-        }
-        let owner = find_lock(&mut state.locks, client, stateid)?.owner.clone();
-        if state.ranges.holds(&owner) {
-            return Err(Status::LocksHeld);
-        }
-        state.locks.retain(|lock| lock.other != stateid.other);
-        self.stateids.remove(&stateid.other);
-        self.prune(file);
-        Ok(())
     }
 
     /// Whether a stateid may be from a former home node and not imported yet.
@@ -742,11 +576,11 @@ impl FileTable {
     }
 
     pub(crate) fn is_open_by(&self, file: StateKey, client: ClientId) -> bool {
-        self.files.get(&file).is_some_and(|state| state.opens.iter().any(|open| open.client == client))
+        !self.opens_of(file, client).is_empty()
     }
 
     fn has_state(&self, client: ClientId) -> bool {
-        self.files.values().any(|state| state.opens.iter().any(|open| open.client == client))
+        self.files.values().any(|state| !state.opens.of(client).is_empty())
     }
 
     fn release_client(&mut self, client: ClientId) -> Vec<Box<dyn OpenPin>> {
@@ -757,7 +591,9 @@ impl FileTable {
         let stateids = &mut self.stateids;
         self.files.retain(|_, state| {
             state.locks.retain(|lock| lock.owner.client != client || stateids.remove(&lock.other).is_none());
-            state.opens.retain(|open| open.client != client || stateids.remove(&open.other).is_none());
+            for other in state.opens.remove(client, |_| true) {
+                stateids.remove(&other);
+            }
             state.ranges.release_client(client);
             state.in_doubt.retain(|owner| owner.client != client);
             let remains = !state.opens.is_empty();
@@ -792,17 +628,6 @@ impl FileTable {
         let count = |state: &FileState| (state.opens.len(), state.ranges.len());
         self.files.values().map(count).fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))
     }
-}
-
-fn find_lock<'a>(locks: &'a mut [LockState], client: ClientId, stateid: &Stateid) -> Result<&'a mut LockState, Status> {
-    let is_match = |lock: &&mut LockState| lock.other == stateid.other && lock.owner.client == client;
-    let lock = locks.iter_mut().find(is_match).ok_or(Status::BadStateid)?;
-    check_seqid(stateid.seqid, lock.seqid)?;
-    Ok(lock)
-}
-
-fn lock_access(write: bool) -> ShareBits {
-    if write { open::ACCESS_WRITE } else { open::ACCESS_READ }
 }
 
 /// Checks a seqid (RFC 8881 §8.2.2). 0 means the current one, and older and newer ones get different errors.

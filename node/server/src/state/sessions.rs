@@ -2,12 +2,16 @@
 //!
 //! Invariant: of all calls with the same session, slot and sequence ID, one runs. The others get its reply or an error.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU32, AtomicU64, Ordering},
+use std::{
+    collections::hash_map::Entry,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, AtomicU64, Ordering},
+    },
 };
 
 use ahash::HashMap;
+use forebay_percore::ReadMostly;
 use forebay_proto::{
     nfs4::{
         ClientId, SessionId, Status,
@@ -22,7 +26,7 @@ use forebay_proto::{
     rpc::Credential,
     xdr::{Encoded, List},
 };
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 
 use super::{
     Now,
@@ -265,24 +269,48 @@ pub fn negotiate(
 /// All sessions of this node. Looked up on every call, changed rarely.
 #[derive(Debug, Default)]
 pub struct Sessions {
-    sessions: RwLock<HashMap<SessionId, Arc<Session>>>,
+    table: ReadMostly<SessionTable>,
+}
+
+#[derive(Debug, Default)]
+struct SessionTable {
+    sessions: HashMap<SessionId, Arc<Session>>,
+    /// The keys of `sessions`, by client. No list is empty.
+    by_client: HashMap<ClientId, Vec<SessionId>>,
+}
+
+impl SessionTable {
+    fn remove(&mut self, id: &SessionId) -> Option<Arc<Session>> {
+        let session = self.sessions.remove(id)?;
+        if let Entry::Occupied(mut ids) = self.by_client.entry(session.client.id) {
+            ids.get_mut().retain(|other| other != id);
+            if ids.get().is_empty() {
+                ids.remove();
+            }
+        }
+        Some(session)
+    }
 }
 
 impl Sessions {
     pub fn find(&self, id: &SessionId) -> Result<Arc<Session>, Status> {
-        self.sessions.read().get(id).cloned().ok_or(Status::BadSession)
+        self.table.read().sessions.get(id).cloned().ok_or(Status::BadSession)
     }
 
     pub fn insert(&self, session: Arc<Session>) {
-        self.sessions.write().insert(session.id, session);
+        let mut table = self.table.write();
+        table.remove(&session.id);
+        table.by_client.entry(session.client.id).or_default().push(session.id);
+        table.sessions.insert(session.id, session);
     }
 
     pub fn remove(&self, id: &SessionId) -> Option<Arc<Session>> {
-        self.sessions.write().remove(id)
+        self.table.write().remove(id)
     }
 
     pub fn of_client(&self, client: ClientId) -> Vec<Arc<Session>> {
-        self.sessions.read().values().filter(|session| session.client.id == client).cloned().collect()
+        let table = self.table.read();
+        table.by_client.get(&client).into_iter().flatten().filter_map(|id| table.sessions.get(id)).cloned().collect()
     }
 
     /// Returns a session of the client whose back channel is up.
@@ -291,11 +319,14 @@ impl Sessions {
     }
 
     pub fn remove_client(&self, client: ClientId) {
-        self.sessions.write().retain(|_, session| session.client.id != client);
+        let mut table = self.table.write();
+        for id in table.by_client.remove(&client).unwrap_or_default() {
+            table.sessions.remove(&id);
+        }
     }
 
     pub fn len(&self) -> usize {
-        self.sessions.read().len()
+        self.table.read().sessions.len()
     }
 
     /// Whether there are no sessions.

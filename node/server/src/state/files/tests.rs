@@ -1,6 +1,7 @@
 //! Tests of the table of opens and locks.
 
 use super::*;
+use crate::state::locks::Range;
 
 const FILE: StateKey = StateKey(7);
 
