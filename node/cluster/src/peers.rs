@@ -8,10 +8,14 @@ use parking_lot::RwLock;
 
 use super::View;
 use crate::{
-    chunks::{Peer, PeerMetrics, PeerOptions},
+    chunks::{Peer, PeerMetrics, PeerOptions, client::GROWN_CONNECTIONS_MAX},
     identity::PeerIdentity,
     peer_set::PeerSet,
 };
+
+/// The connections to all peers together may grow to this number. It is half of what a node accepts, so even if all
+/// others read from one node, that has room for a new member.
+const CONNECTIONS_MAX: usize = 1_024;
 
 /// Chunk clients for all other nodes.
 pub struct Peers {
@@ -31,11 +35,13 @@ impl Peers {
         let wanted: HashMap<NodeId, SocketAddr> = addresses(view).collect();
         let mut peers = self.peers.write();
         peers.retain(|node, peer| wanted.get(node) == Some(&peer.address()));
+        let share = (CONNECTIONS_MAX / wanted.len().max(1)).min(GROWN_CONNECTIONS_MAX);
         for (node, address) in wanted {
-            peers.entry(node).or_insert_with(|| {
+            let peer = peers.entry(node).or_insert_with(|| {
                 let (identity, metrics) = (self.identity.clone(), self.metrics.clone());
                 Arc::new(Peer::new(identity, node, address, PeerOptions::default(), metrics))
             });
+            peer.set_connections_max(share);
         }
     }
 

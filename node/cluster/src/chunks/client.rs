@@ -1,4 +1,4 @@
-//! The chunk client for one peer: a small connection pool with liveness and latency tracking.
+//! The chunk client for one peer: a pool of connections that grows with the load, with liveness and latency tracking.
 //!
 //! The caller chooses the peer and decides whether to hedge.
 //!
@@ -12,7 +12,10 @@ use std::{
     future::Future,
     net::SocketAddr,
     pin::pin,
-    sync::{Arc, atomic::AtomicU64},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 
@@ -27,21 +30,29 @@ use forebay_telemetry::panics::permanent;
 use forebay_telemetry::trace::Call;
 use futures_util::future::{Either, select};
 use parking_lot::Mutex;
-use tokio::{sync::oneshot, task::JoinHandle, time::timeout};
+use tokio::{
+    sync::{Semaphore, oneshot},
+    task::JoinHandle,
+    time::timeout,
+};
 use tokio_util::sync::CancellationToken;
 
 pub use super::shared::{Fetched, PeerError, PeerOptions};
 use super::{
     latency::Latency,
-    link::{CancelGuard, Link, PartRequest},
+    link::{CancelGuard, Link, LinkState, PartRequest},
     metrics::{PeerGauges, PeerMetrics},
     reconnect,
     shared::PeerShared,
 };
 use crate::identity::PeerIdentity;
 
-/// Maximum connections to one peer. Several are useful because one core encrypts only about 1 GB/s.
+/// Maximum permanent connections to one peer. Several are useful because one core encrypts only about 1 GB/s.
 pub const CONNECTIONS_MAX: usize = 4;
+/// Maximum connections to one peer under load. EC2 limits a flow to 5 Gbit/s.
+pub(crate) const GROWN_CONNECTIONS_MAX: usize = 16;
+/// A connection is added while each has at least this many requests: one being answered, and one waiting behind it.
+const BUSY_REQUESTS: usize = 2;
 /// The latency quantile after which a read is hedged.
 const HEDGE_QUANTILE: f64 = 0.95;
 /// Minimum hedge delay. Hedging sooner would load the source for no noticeable gain.
@@ -53,8 +64,14 @@ const HEDGE_MAX: Duration = Duration::from_secs(1);
 /// [`Peer::close`] or drop.
 pub struct Peer {
     shared: Arc<PeerShared>,
+    /// The permanent links, followed by those that are connected under load.
     links: Vec<Arc<Link>>,
-    tasks: Mutex<Vec<JoinHandle<()>>>,
+    /// The latest task of each link.
+    tasks: Mutex<Vec<Option<JoinHandle<()>>>>,
+    /// The number of links that may be connected.
+    links_max: AtomicUsize,
+    /// Connections are added one at a time.
+    connecting: Arc<Semaphore>,
 }
 
 impl Peer {
@@ -78,15 +95,37 @@ impl Peer {
             closed: CancellationToken::new(),
         });
         let count = options.connections.clamp(1, CONNECTIONS_MAX);
-        let links: Vec<_> = (0..count).map(|_| Arc::new(Link::new(IN_FLIGHT_MAX))).collect();
+        let state = |index| if index < count { LinkState::Unknown } else { LinkState::Down };
+        let links: Vec<_> =
+            (0..GROWN_CONNECTIONS_MAX).map(|index| Arc::new(Link::new(IN_FLIGHT_MAX, state(index)))).collect();
         let spawn = |link: &Arc<Link>| {
             tokio::spawn(permanent(
                 "a connection to a peer",
                 reconnect::maintain(shared.clone(), link.clone(), links.clone()),
             ))
         };
-        let tasks = links.iter().map(spawn).collect();
-        Self { shared, links, tasks: Mutex::new(tasks) }
+        let tasks = links.iter().enumerate().map(|(index, link)| (index < count).then(|| spawn(link))).collect();
+        let (links_max, connecting) = (AtomicUsize::new(count), Arc::new(Semaphore::new(1)));
+        Self { shared, links, tasks: Mutex::new(tasks), links_max, connecting }
+    }
+
+    /// Lets the number of connections grow to `max` while requests queue. Added ones close when they are unused.
+    pub(crate) fn set_connections_max(&self, max: usize) {
+        self.links_max.store(max, Ordering::Relaxed);
+    }
+
+    #[cfg(test)]
+    pub(super) fn connections(&self) -> usize {
+        self.links.iter().filter(|link| link.is_up()).count()
+    }
+
+    fn add_connection(&self) {
+        let Ok(connecting) = self.connecting.clone().try_acquire_owned() else { return };
+        let mut tasks = self.tasks.lock();
+        let mut allowed = self.links.iter().zip(tasks.iter_mut()).take(self.links_max.load(Ordering::Relaxed));
+        if let Some((link, task)) = allowed.find(|(_, task)| task.as_ref().is_none_or(JoinHandle::is_finished)) {
+            *task = Some(tokio::spawn(reconnect::run_added(self.shared.clone(), link.clone(), connecting)));
+        }
     }
 
     pub fn node(&self) -> NodeId {
@@ -191,8 +230,12 @@ impl Peer {
         self.shared.observe_epoch(epoch);
         let mut part = Some(part);
         loop {
-            let link = self.links.iter().filter(|link| link.accepts_requests()).max_by_key(|link| link.score());
+            // The first of equal links is chosen, so that added ones fall out of use.
+            let link = self.links.iter().rev().filter(|link| link.accepts_requests()).max_by_key(|link| link.score());
             let link = link.ok_or(PeerError::Down)?;
+            if link.load() >= BUSY_REQUESTS && link.is_up() {
+                self.add_connection();
+            }
             let slot = link.acquire_slot().await;
             let (sender, receiver) = oneshot::channel();
             // The link may have gone down during the wait for a slot; try another.
@@ -209,7 +252,7 @@ impl Peer {
     pub async fn close(&self) {
         self.shared.closed.cancel();
         let tasks = std::mem::take(&mut *self.tasks.lock());
-        for task in tasks {
+        for task in tasks.into_iter().flatten() {
             if let Err(error) = task.await {
                 tracing::error!(%error, "peer connection task failed; this is a bug");
             }

@@ -95,6 +95,7 @@ pub(super) struct ClientConnection {
     last_received: Instant,
     pinged_at: Option<Instant>,
     checked_at: Instant,
+    last_request: Instant,
     requests: u64,
 }
 
@@ -112,6 +113,7 @@ impl ClientConnection {
             last_received: now,
             pinged_at: None,
             checked_at: now,
+            last_request: now,
             requests: 0,
         }
     }
@@ -119,6 +121,11 @@ impl ClientConnection {
     /// Whether the connection has reached [`REQUESTS_MAX`] and accepts no more requests.
     pub(super) fn is_exhausted(&self) -> bool {
         self.requests >= REQUESTS_MAX
+    }
+
+    /// Takes the link down if it has had no request for `time`. Returns whether it did.
+    pub(super) fn retire_after(&self, time: Duration) -> bool {
+        self.in_flight.is_empty() && self.last_request.elapsed() >= time && self.link.retire_if_unused()
     }
 
     /// Whether no caller is waiting for a reply.
@@ -131,7 +138,7 @@ impl ClientConnection {
     /// `update_gauges` after each liveness check.
     pub(super) async fn run(
         &mut self,
-        is_done: fn(&Self) -> bool,
+        is_done: impl Fn(&Self) -> bool,
         update_gauges: impl Fn(),
     ) -> Result<(), ClientError> {
         let period =
@@ -178,6 +185,7 @@ impl ClientConnection {
             };
             self.wire.push(frame(&Request { id, epoch, op }));
             self.requests += 1;
+            self.last_request = queued_at;
             let (length, reply) = (fetch.range.length(), Some(reply));
             self.in_flight
                 .insert(id, InFlight { reply, length, queued_at, fill_started, is_measured: true, _slot: slot });

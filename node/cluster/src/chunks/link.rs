@@ -66,14 +66,16 @@ pub(super) struct Link {
     inbox: Mutex<Inbox>,
     queued: Notify,
     slots: Arc<Semaphore>,
+    /// The number of slots.
+    capacity: usize,
     next_id: AtomicU64,
 }
 
 impl Link {
-    pub(super) fn new(slots: usize) -> Self {
-        let inbox = Inbox { state: LinkState::Unknown, unsent: Vec::new(), cancelled: Vec::new() };
-        let (queued, slots) = (Notify::new(), Arc::new(Semaphore::new(slots)));
-        Self { inbox: Mutex::new(inbox), queued, slots, next_id: AtomicU64::new(1) }
+    pub(super) fn new(capacity: usize, state: LinkState) -> Self {
+        let inbox = Inbox { state, unsent: Vec::new(), cancelled: Vec::new() };
+        let (queued, slots) = (Notify::new(), Arc::new(Semaphore::new(capacity)));
+        Self { inbox: Mutex::new(inbox), queued, slots, capacity, next_id: AtomicU64::new(1) }
     }
 
     pub(super) fn is_up(&self) -> bool {
@@ -87,6 +89,21 @@ impl Link {
     /// A score for choosing a link: its free slots plus one if it is up, otherwise 0.
     pub(super) fn score(&self) -> usize {
         if self.is_up() { self.slots.available_permits() + 1 } else { 0 }
+    }
+
+    /// The number of requests that are queued or in flight.
+    pub(super) fn load(&self) -> usize {
+        self.capacity - self.slots.available_permits()
+    }
+
+    /// Takes the link down if it has no request. Returns whether it did.
+    pub(super) fn retire_if_unused(&self) -> bool {
+        let mut inbox = self.inbox.lock();
+        let is_unused = self.load() == 0;
+        if is_unused {
+            inbox.state = LinkState::Down;
+        }
+        is_unused
     }
 
     /// Waits for a free request slot.

@@ -17,6 +17,8 @@ pub mod server;
 mod server_connection;
 mod shared;
 mod stream;
+#[cfg(test)]
+mod tests;
 
 pub use client::{Fetched, Peer, PeerError, PeerOptions};
 pub use latency::Latency;

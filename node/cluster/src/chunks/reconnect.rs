@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tokio::{net::TcpStream, task::JoinSet, time::timeout};
+use tokio::{net::TcpStream, sync::OwnedSemaphorePermit, task::JoinSet, time::timeout};
 
 use super::{
     client_connection::{self, ClientConnection},
@@ -17,6 +17,36 @@ use super::{
 
 /// A connection that lasted this long resets the backoff.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(5);
+
+/// An added connection is closed after this many ping intervals without a request: 30 s by default.
+const UNUSED_PINGS: u32 = 60;
+
+/// Connects a link that was added for load, and drives it until it is unused or lost. `connecting` is released once the
+/// link is up, or after the longest backoff if the peer does not accept it.
+pub(super) async fn run_added(shared: Arc<PeerShared>, link: Arc<Link>, connecting: OwnedSemaphorePermit) {
+    let _down = LinkDownGuard(&link);
+    let established = match shared.closed.run_until_cancelled(establish(&shared)).await {
+        Some(Ok(established)) => established,
+        Some(Err(error)) => {
+            report_connect_failure(&shared, &error);
+            shared.closed.run_until_cancelled(tokio::time::sleep(shared.options.pauses.1)).await;
+            return;
+        }
+        None => return,
+    };
+    link.set_state(LinkState::Up);
+    drop(connecting);
+    shared.metrics.connections_out.increment(1.0);
+    let mut connection = ClientConnection::new(shared.clone(), link.clone(), established);
+    let unused = shared.options.ping_after * UNUSED_PINGS;
+    let result = connection.run(|it| it.is_exhausted() || it.retire_after(unused), || {}).await;
+    link.set_state(LinkState::Down);
+    shared.metrics.connections_out.decrement(1.0);
+    match result {
+        Ok(()) => drain(shared.clone(), connection).await,
+        Err(error) => report_disconnect(&shared, &error),
+    }
+}
 
 /// Keeps `link` connected until the peer is closed. `links` holds every link to the peer, for its gauges.
 pub(super) async fn maintain(shared: Arc<PeerShared>, link: Arc<Link>, links: Vec<Arc<Link>>) {
