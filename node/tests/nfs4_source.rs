@@ -1,5 +1,6 @@
 //! The NFSv4 source against a server in this process, through a proxy that delays, cuts, stalls and counts.
 
+mod contention;
 mod copy;
 mod methods;
 mod opens;

@@ -24,11 +24,11 @@ async fn grow(bench: &Bench, wanted: usize) {
 
 /// Keeps 64 lookups waiting until `is_done`.
 async fn look_up_until(bench: &Bench, is_done: impl Fn() -> bool) {
-    let (root, by) = (bench.root().await, user(0));
+    let (name, by) = (LookupTarget::Name(bench.root().await, "missing".into()), user(0));
     let client = async |_| {
         while !is_done() {
             // A read-only call fails if the source has just been unreachable.
-            let _ = bench.source.lookup_attributes(&by, &LookupTarget::Object(root), LookupOptions::default()).await;
+            let _ = bench.source.lookup_attributes(&by, &name, LookupOptions::default()).await;
             tokio::task::yield_now().await;
         }
     };

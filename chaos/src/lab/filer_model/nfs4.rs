@@ -78,6 +78,7 @@ fn edit_op(
         }
         Op::CreateSession(args) => {
             args.fore.max_requests = args.fore.max_requests.min(profile.slots);
+            args.fore.max_response_size_cached = args.fore.max_response_size_cached.min(profile.cached_reply_max);
             for size in [&mut args.fore.max_request_size, &mut args.fore.max_response_size] {
                 *size = (profile.transfer_max + OVERHEAD_BYTES).min(*size);
             }

@@ -13,6 +13,8 @@ pub struct Profile {
     /// The largest READ and WRITE.
     pub(super) transfer_max: u32,
     pub(super) slots: u32,
+    /// The largest reply that a slot caches.
+    pub(super) cached_reply_max: u32,
     /// Filehandles have 128 bytes.
     pub(super) has_long_handles: bool,
     /// Owners are sent as `name@domain`, and numbers are refused.
@@ -37,6 +39,7 @@ impl Profile {
         minor_version_max: 2,
         transfer_max: 1 << 20,
         slots: u32::MAX,
+        cached_reply_max: u32::MAX,
         has_long_handles: false,
         requires_owner_names: false,
         has_acls: true,
@@ -54,6 +57,7 @@ impl Profile {
             minor_version_max: 1,
             transfer_max: 64 << 10,
             slots: 4,
+            cached_reply_max: 640,
             requires_owner_names: true,
             has_acls: false,
             hides_snapshots: true,

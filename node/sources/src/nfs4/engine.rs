@@ -125,8 +125,8 @@ enum Attempt {
     Done(Vec<OpReply>, usize),
     /// The session is lost. `unknown`: the server may have executed the call.
     Lost { unknown: bool },
-    /// The call must be sent as a new request. The server may have executed it.
-    Resend,
+    /// The call must be sent as a new request. `unknown`: the server may have executed it.
+    Resend { unknown: bool },
     /// The call failed and is not retried.
     Failed(SourceError),
 }
@@ -154,7 +154,7 @@ pub(super) struct Engine {
     pub file_system: Mutex<FileSystem>,
     /// Held while `file_system` is fetched.
     pub resolving: tokio::sync::Mutex<()>,
-    share: ExportShare,
+    pub share: ExportShare,
 }
 
 impl std::ops::Deref for Engine {
@@ -186,6 +186,8 @@ pub(super) struct Shared {
     pub callbacks: mpsc::Sender<Callback>,
     /// The limit on operations per COMPOUND that was learned from the server's errors. It outlives sessions.
     pub operations_cap: Arc<AtomicUsize>,
+    /// The longest attribute values of an object that the server has returned, in bytes.
+    pub attributes_bytes: AtomicUsize,
     /// SEQUENCE status flags that have not been handled yet.
     pub flags: AtomicU64,
     /// Notified when `flags` is set.
@@ -215,6 +217,7 @@ impl Engine {
             closed: CancellationToken::new(),
             callbacks,
             operations_cap: Arc::new(AtomicUsize::new(usize::MAX)),
+            attributes_bytes: AtomicUsize::new(0),
             flags: AtomicU64::new(0),
             flagged: Notify::new(),
             // The source counts as down until it first responds.
@@ -357,22 +360,32 @@ impl Engine {
 
     /// Runs a COMPOUND, and retries it across lost connections and sessions.
     pub async fn call(&self, request: Request) -> Result<Results, SourceError> {
-        self.run(None, request).await
+        self.run(None, None, request).await
+    }
+
+    /// As [`Engine::call`], with a slot for the first attempt if the caller has one.
+    pub async fn call_on(&self, slot: Option<SlotGuard>, request: Request) -> Result<Results, SourceError> {
+        self.run(None, slot, request).await
     }
 
     /// Runs a COMPOUND in a session that is not the current one yet; its loss is an error.
     pub async fn call_in(&self, session: &Arc<Session>, request: Request) -> Result<Results, SourceError> {
-        self.run(Some(session), request).await
+        self.run(Some(session), None, request).await
     }
 
-    async fn run(&self, only: Option<&Arc<Session>>, request: Request) -> Result<Results, SourceError> {
+    async fn run(
+        &self,
+        only: Option<&Arc<Session>>,
+        slot: Option<SlotGuard>,
+        request: Request,
+    ) -> Result<Results, SourceError> {
         // Session maintenance bypasses the limit, which the calls that wait for the session may have exhausted.
         let _counted = match only {
             Some(_) => None,
             None => Some(self.share.admit()?),
         };
         let start = Instant::now();
-        let results = self.call_with_retry(only, &request, start).await;
+        let results = self.call_with_retry(only, slot, &request, start).await;
         let failed = results.as_ref().map_or(true, |results| results.failed().is_some());
         self.counters.ended(request.kind, start.elapsed(), failed);
         results
@@ -381,6 +394,7 @@ impl Engine {
     async fn call_with_retry(
         &self,
         only: Option<&Arc<Session>>,
+        mut slot: Option<SlotGuard>,
         request: &Request,
         start: Instant,
     ) -> Result<Results, SourceError> {
@@ -397,7 +411,8 @@ impl Engine {
                     None => return self.abandon(resent).await,
                 },
             };
-            let Some(attempt) = guarded(permit.as_ref(), self.attempt(&session, request, resent, start)).await else {
+            let attempt = self.attempt((&session, slot.take()), request, resent, start);
+            let Some(attempt) = guarded(permit.as_ref(), attempt).await else {
                 self.mark_lost(&session);
                 return self.abandon(true).await;
             };
@@ -418,7 +433,7 @@ impl Engine {
                     }
                     self.mark_lost(&session);
                 }
-                Attempt::Resend => resent = true,
+                Attempt::Resend { unknown } => resent |= unknown,
                 Attempt::Failed(error) => return Err(error),
             }
         }
@@ -435,11 +450,19 @@ impl Engine {
     }
 
     /// Sends the call on one slot, and retransmits it until its outcome is known or the session is lost.
-    async fn attempt(&self, session: &Arc<Session>, request: &Request, resent: bool, start: Instant) -> Attempt {
+    async fn attempt(
+        &self,
+        (session, slot): (&Arc<Session>, Option<SlotGuard>),
+        request: &Request,
+        resent: bool,
+        start: Instant,
+    ) -> Attempt {
         let class = self.share.class(request.kind, request.payload, request.is_prefetch);
-        let Ok(mut ticket) = session.acquire_slot(class).await else {
-            return Attempt::Lost { unknown: false };
+        let ticket = match slot.filter(|slot| slot.is_of(session)) {
+            Some(slot) => Ok(slot),
+            None => session.acquire_slot(class).await,
         };
+        let Ok(mut ticket) = ticket else { return Attempt::Lost { unknown: false } };
         let mut ops = Vec::with_capacity(request.ops.len() + 1);
         ops.push(session.sequence(ticket.taken, request.is_mutation));
         ops.extend(request.ops.iter().cloned());
@@ -486,13 +509,19 @@ impl Engine {
                 }
                 SequenceOutcome::Consumed => {
                     ticket.done(true);
-                    return Attempt::Resend;
+                    return Attempt::Resend { unknown: true };
+                }
+                SequenceOutcome::UnknownSlot if ticket.taken.slot > 0 => {
+                    ticket.retire();
+                    return Attempt::Resend { unknown };
                 }
                 SequenceOutcome::UnknownSession if session.blames_link(ticket.taken.session, &link) => {
                     tracing::debug!(peer = %link.peer, "the server on this connection does not know the session");
                     self.counters.retried(request.kind);
                 }
-                SequenceOutcome::UnknownSession | SequenceOutcome::Lost => return Attempt::Lost { unknown },
+                SequenceOutcome::UnknownSession | SequenceOutcome::UnknownSlot | SequenceOutcome::Lost => {
+                    return Attempt::Lost { unknown };
+                }
                 // The server may have run it: the slot's sequence is settled before another call uses it.
                 SequenceOutcome::Failed(error) => return Attempt::Failed(error),
                 SequenceOutcome::TooManyOps => {

@@ -2,10 +2,12 @@
 //!
 //! READ comes last, so that its failure does not affect the other results.
 
+use std::sync::atomic::Ordering;
+
 use forebay_proto::nfs4::{Attr, Bitmap, Op, Stateid, Status, ops::readlink::ReadLinkOk};
 use forebay_vfs::{
     FileAttributes, ObjectId, SourceError, SourceHandle, SpaceAttributes,
-    remote::{AttributeSource, Data, LookupOptions, LookupResult, LookupTarget, ObjectInfo, RequestContext},
+    remote::{AttributeSource, Data, LookupOptions, LookupResult, LookupTarget, ObjectInfo, Purpose, RequestContext},
 };
 
 use super::{
@@ -43,6 +45,9 @@ pub(super) fn push_object_ops(ops: &mut Vec<Op>, named: bool, access: bool, read
 
 impl Nfs4Source {
     pub(super) async fn attributes_of(&self, fattr: &forebay_proto::nfs4::Fattr) -> Result<FileAttributes, Status> {
+        if fattr.values.len() > self.engine.attributes_bytes.load(Ordering::Relaxed) {
+            self.engine.attributes_bytes.fetch_max(fattr.values.len(), Ordering::Relaxed);
+        }
         attributes::object(&self.engine.identities, fattr).await
     }
 
@@ -91,6 +96,12 @@ impl Nfs4Source {
         let read = self.head_size(want.read).await?;
         match target {
             LookupTarget::Object(id) => {
+                if read == 0
+                    && by.purpose == Purpose::Client
+                    && let Some(result) = Box::pin(self.lookup_in_group(by, id, want.access)).await
+                {
+                    return result;
+                }
                 let mut ops = vec![wire::putfh(&id.handle)];
                 push_object_ops(&mut ops, false, want.access, read);
                 let mut results = self.engine.call(self.lookup_request(by, ops, read)).await?;

@@ -1,9 +1,9 @@
 //! Packs many lookups into few COMPOUNDs, within the session's limits on operations and bytes.
 //!
 //! If a lookup fails and ends its COMPOUND, the remaining targets are queued again. Every target gets a result, in the
-//! caller's order. Each COMPOUND resolves at least its first target, unless the server requires a retry.
+//! caller's order. A target that the server delays is retried alone, and fails alone.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, time::Duration};
 
 use forebay_proto::nfs4::{Op, Status};
 use forebay_vfs::{
@@ -14,10 +14,10 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 
 use super::{
     Nfs4Source,
-    engine::{Backoff, Request, TOO_MANY_OPS},
+    engine::{Request, TOO_MANY_OPS},
     errors::{is_retryable, source_error},
     lookup::push_object_ops,
-    session::Session,
+    session::{Session, SlotGuard},
     wire::{self, Results, take},
 };
 use crate::counters::Kind;
@@ -26,6 +26,9 @@ use crate::counters::Kind;
 /// but contain zeros or unrelated memory. Small files are therefore read concurrently on separate slots. For the same
 /// reason, no long result may precede a READ.
 const READS_MAX: usize = 1;
+
+/// The waits before the retries of a delayed target. The results of the other targets wait for them.
+const RETRY_DELAYS: [Duration; 3] = [Duration::from_millis(20), Duration::from_millis(40), Duration::from_millis(80)];
 
 /// The resources available to, or needed by, a COMPOUND, excluding SEQUENCE.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -157,10 +160,13 @@ enum TargetOutcome {
 }
 
 /// The outcome of a batch: results, and targets to retry.
+#[derive(Default)]
 struct Batch {
     outcomes: Vec<(usize, Result<LookupResult, SourceError>)>,
+    /// The targets that the COMPOUND did not reach.
     rest: Vec<usize>,
-    must_wait: bool,
+    /// The target that the server has delayed.
+    delayed: Option<usize>,
 }
 
 impl Nfs4Source {
@@ -175,8 +181,14 @@ impl Nfs4Source {
         let parallel = session.batch_concurrency(want.read > 0);
         let mut outcomes: Vec<Option<Result<LookupResult, SourceError>>> = (0..targets.len()).map(|_| None).collect();
         let mut queues = VecDeque::from([(0..targets.len()).collect::<VecDeque<_>>()]);
+        let mut retries = vec![0; targets.len()];
+        let start = async |steps, delay: Option<Duration>| {
+            if let Some(delay) = delay {
+                tokio::time::sleep(delay).await;
+            }
+            self.batch(by, targets, want, (steps, None)).await
+        };
         let mut running = FuturesUnordered::new();
-        let mut backoff = Backoff::default();
         loop {
             while running.len() < parallel
                 && let Some(queue) = queues.front_mut()
@@ -186,7 +198,7 @@ impl Nfs4Source {
                     queues.pop_front();
                 }
                 if !steps.is_empty() {
-                    running.push(self.batch(by, targets, want, steps));
+                    running.push(start(steps, None));
                 }
             }
             let Some(batch) = running.next().await else { break };
@@ -194,8 +206,11 @@ impl Nfs4Source {
             for (index, result) in batch.outcomes {
                 outcomes[index] = Some(result);
             }
-            if batch.must_wait {
-                backoff.wait().await;
+            if let Some(index) = batch.delayed
+                && let Some(delay) = RETRY_DELAYS.get(retries[index])
+            {
+                retries[index] += 1;
+                running.push(start(vec![Step { index, enters: true, returns: false, saves: false }], Some(*delay)));
             }
             // Failures tend to cluster. Retry the two halves concurrently, so that many failures take few round trips.
             let (first, second) = batch.rest.split_at(batch.rest.len() / 2);
@@ -206,14 +221,26 @@ impl Nfs4Source {
         Ok(outcomes.into_iter().map(|result| result.unwrap_or(Err(SourceError::Unavailable))).collect())
     }
 
+    /// Sends one COMPOUND on `slot`. Returns the results of the targets that it has resolved, with their indices.
+    pub(super) async fn lookup_on_slot(
+        &self,
+        by: &RequestContext,
+        targets: &[LookupTarget],
+        want: LookupOptions,
+        (slot, capacity): (SlotGuard, Capacity),
+    ) -> Vec<(usize, Result<LookupResult, SourceError>)> {
+        let steps = pack(&mut (0..targets.len()).collect(), targets, want, capacity);
+        self.batch(by, targets, want, (steps, Some(slot))).await.unwrap_or_default().outcomes
+    }
+
     async fn batch(
         &self,
         by: &RequestContext,
         targets: &[LookupTarget],
         want: LookupOptions,
-        steps: Vec<Step>,
+        (steps, slot): (Vec<Step>, Option<SlotGuard>),
     ) -> Result<Batch, SourceError> {
-        let mut batch = Batch { outcomes: Vec::with_capacity(steps.len()), rest: Vec::new(), must_wait: false };
+        let mut batch = Batch { outcomes: Vec::with_capacity(steps.len()), ..Batch::default() };
         let ops = match operations(&steps, targets, want) {
             Ok(ops) => ops,
             // The name cannot be encoded. A larger batch is split until that name is alone.
@@ -229,7 +256,7 @@ impl Nfs4Source {
         let payload = want.read as usize * steps.len();
         let kind = if steps.len() > 1 { Kind::LookMany } else { Kind::Look };
         let request = Request { essential: 0, payload, ..Request::read_only(&self.engine, kind, by, ops) };
-        let mut results = match self.engine.call(request).await {
+        let mut results = match self.engine.call_on(slot, request).await {
             Err(TOO_MANY_OPS) if steps.len() > 1 => {
                 batch.rest.extend(steps.iter().map(|step| step.index));
                 return Ok(batch);
@@ -242,8 +269,8 @@ impl Nfs4Source {
                 match self.take_outcome(&mut results, step, &targets[step.index], want, &mut directory).await {
                     TargetOutcome::Done(result, continued) => (result, continued),
                     TargetOutcome::Retry => {
-                        batch.must_wait = true;
-                        batch.rest.extend(steps[position..].iter().map(|step| step.index));
+                        batch.delayed = Some(step.index);
+                        batch.rest.extend(steps[position + 1..].iter().map(|step| step.index));
                         break;
                     }
                 };

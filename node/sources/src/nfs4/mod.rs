@@ -19,6 +19,7 @@ pub mod fence;
 mod identity;
 mod lookup;
 mod lookup_batch;
+mod lookup_group;
 mod names;
 mod open_table;
 mod opens;
@@ -119,6 +120,7 @@ pub(crate) fn components(path: &str) -> Vec<&str> {
 pub struct Nfs4Source {
     engine: Arc<Engine>,
     unsupported: Unsupported,
+    groups: lookup_group::Groups,
     /// `None` once the source is closed.
     connection: Mutex<Option<Arc<Nfs4Connection>>>,
 }
@@ -170,7 +172,8 @@ impl Nfs4Source {
     }
 
     fn new(engine: Arc<Engine>, connection: Arc<Nfs4Connection>) -> Arc<Self> {
-        Arc::new(Self { engine, unsupported: Unsupported::default(), connection: Mutex::new(Some(connection)) })
+        let (unsupported, groups) = Default::default();
+        Arc::new(Self { engine, unsupported, groups, connection: Mutex::new(Some(connection)) })
     }
 
     pub fn counters(&self) -> &Arc<SourceCounters> {

@@ -3,6 +3,8 @@
 //! A call that was sent again without the protection of the reply cache can fail because its first transmission
 //! succeeded. It is reported as successful only if the state of the source proves that.
 
+use std::sync::atomic::Ordering;
+
 use forebay_proto::{
     nfs4::{
         Attr, Attributes, Bitmap, ChangeInfo, DeviceNumbers, Fattr, Op, Stateid, Status,
@@ -30,6 +32,7 @@ use super::{
     errors::source_error,
     identity::Owners,
     opens,
+    session::Session,
     wire::{self, Results, take},
 };
 use crate::{counters::Kind, rpc::mark::marked};
@@ -43,7 +46,34 @@ struct Creation {
     mark: Option<Time>,
 }
 
+/// What a creation also fetches, to spare the client's next calls a round trip.
+#[derive(Clone, Copy)]
+struct Extras {
+    /// The user's access mask for the new object.
+    access: bool,
+    /// The directory's attributes.
+    directory: bool,
+}
+
+/// The number of operations and the bytes of results, apart from the filehandle and the attributes, of PUTFH, OPEN, GETFH,
+/// SETATTR, GETATTR and CLOSE.
+const OPEN_NEEDS: (usize, usize) = (6, 8 + 72 + 12 + 24 + GETATTR_BYTES + 24);
+/// The same for PUTFH, CREATE, GETFH and GETATTR.
+const CREATE_NEEDS: (usize, usize) = (4, 8 + 44 + 12 + GETATTR_BYTES);
+const GETATTR_BYTES: usize = 8 + 16 + 4;
+
 impl Nfs4Source {
+    /// The extras that fit into the server's reply cache, going by the sizes of its earlier results. If one turns out
+    /// larger, the last operations fail and the creation still succeeds.
+    fn extras(&self, session: &Session, dir: &ObjectId, (operations, bytes): (usize, usize)) -> Extras {
+        let attributes = self.engine.attributes_bytes.load(Ordering::Relaxed);
+        let with_access = bytes + dir.handle.as_bytes().len().next_multiple_of(4) + attributes + 16;
+        Extras {
+            access: session.has_room(operations + 1, with_access),
+            directory: session.has_room(operations + 4, with_access + 8 + 8 + GETATTR_BYTES + attributes),
+        }
+    }
+
     pub(super) async fn create_file(
         &self,
         by: &RequestContext,
@@ -66,18 +96,17 @@ impl Nfs4Source {
         let session = self.engine.current().await?;
         let creation = creation(&self.engine.file_system.lock().exclusive, (set, &owners), exclusive);
         let (after, mark) = (creation.after.is_some(), creation.mark);
-        // Also fetch the access mask and the directory's attributes, if four more operations fit.
-        let extended = session.has_room(10);
-        let ops = create_ops(by, dir, name, creation, extended)?;
+        let extras = self.extras(&session, dir, OPEN_NEEDS);
+        let ops = create_ops(by, dir, name, creation, extras)?;
         let index = ops.iter().position(|op| matches!(op, Op::Open(_))).unwrap_or(0);
         let request = Request::mutation(&self.engine, Kind::Create, by, ops, index);
         let mut results = self.engine.call(request).await?;
         take!(results, PutFh).map_err(source_error)?;
-        if extended {
+        if extras.directory {
             take!(results, SaveFh).map_err(source_error)?;
         }
         match take!(results, Open) {
-            Ok(opened) => self.create_result(by, dir, name, opened, after, extended, results).await,
+            Ok(opened) => self.create_result(by, dir, name, opened, after, extras, results).await,
             Err(Status::Exist) if results.resent => self.recover_open(by, dir, name, mark, exclusive).await,
             Err(status) => {
                 let taken = matches!(status, Status::Exist | Status::IsDir | Status::Symlink | Status::WrongType);
@@ -97,7 +126,7 @@ impl Nfs4Source {
         name: &[u8],
         opened: OpenOk,
         after: bool,
-        extended: bool,
+        extras: Extras,
         mut results: Results,
     ) -> Result<CreateResult, SourceError> {
         let Ok(handle) = take!(results, GetFh).and_then(|ok| wire::handle(&ok.handle)) else {
@@ -116,10 +145,10 @@ impl Nfs4Source {
             Ok(fattr) => self.attributes_of(&fattr).await.ok(),
             Err(_) => None,
         };
-        let granted = if extended { take!(results, Access).ok() } else { None };
+        let granted = if extras.access { take!(results, Access).ok() } else { None };
         opens::close_left_open(&self.engine, &handle, &opened, results.next());
         let mut directory = change(opened.change);
-        if extended && take!(results, RestoreFh).is_ok() {
+        if extras.directory && take!(results, RestoreFh).is_ok() {
             directory.attributes = self.directory_after(&mut results).await;
         }
         let attributes = match attrs {
@@ -188,22 +217,23 @@ impl Nfs4Source {
         (set, owners): (&SetAttributes, Owners),
     ) -> Result<CreateResult, SourceError> {
         let session = self.engine.current().await?;
-        let extended = session.has_room(8);
+        let extras = self.extras(&session, dir, CREATE_NEEDS);
         let exclusive = self.engine.file_system.lock().exclusive;
         let (set, mark) = marked(set);
         let attributes = attributes::to_create(&set, &owners, &exclusive).to_fattr(&Attributes::NAMED);
         let create = Op::Create(CreateArgs { kind: create_type(object)?, name: wire::component(name)?, attributes });
         let mut ops = vec![wire::putfh(&dir.handle)];
-        ops.extend(extended.then_some(Op::SaveFh(())));
+        ops.extend(extras.directory.then_some(Op::SaveFh(())));
         let index = ops.len();
         ops.extend([create, wire::getfh(), wire::getattr(wire::OBJECT)]);
-        if extended {
-            ops.extend([wire::all_access(), Op::RestoreFh(()), wire::getattr(wire::OBJECT)]);
+        ops.extend(extras.access.then(wire::all_access));
+        if extras.directory {
+            ops.extend([Op::RestoreFh(()), wire::getattr(wire::OBJECT)]);
         }
         let request = Request::mutation(&self.engine, Kind::Make, by, ops, index);
         let mut results = self.engine.call(request).await?;
         take!(results, PutFh).map_err(source_error)?;
-        if extended {
+        if extras.directory {
             take!(results, SaveFh).map_err(source_error)?;
         }
         let ok = match take!(results, Create) {
@@ -211,14 +241,14 @@ impl Nfs4Source {
             Err(Status::Exist) if results.resent => return self.recover_create(by, dir, name, mark).await,
             Err(status) => return Err(source_error(status)),
         };
-        let Ok((info, _)) = self.object_from(&mut results, None, extended, 0).await else {
+        let Ok((info, _)) = self.object_from(&mut results, None, extras.access, 0).await else {
             return Ok(CreateResult {
                 directory: change(ok.change),
                 ..self.result_by_lookup(by, dir, name, true).await?
             });
         };
         let mut directory = change(ok.change);
-        if extended && take!(results, RestoreFh).is_ok() {
+        if extras.directory && take!(results, RestoreFh).is_ok() {
             directory.attributes = self.directory_after(&mut results).await;
         }
         Ok(CreateResult { object: info, created: true, directory })
@@ -348,10 +378,10 @@ fn create_ops(
     dir: &ObjectId,
     name: &[u8],
     creation: Creation,
-    extended: bool,
+    extras: Extras,
 ) -> Result<Vec<Op>, SourceError> {
     let mut ops = vec![wire::putfh(&dir.handle)];
-    ops.extend(extended.then_some(Op::SaveFh(())));
+    ops.extend(extras.directory.then_some(Op::SaveFh(())));
     ops.push(Op::Open(OpenArgs {
         seqid: 0,
         share_access: open::ACCESS_WRITE | open::WANT_NO_DELEG,
@@ -364,9 +394,9 @@ fn create_ops(
     ops.push(wire::getfh());
     ops.extend(creation.after.map(|after| wire::setattr(Stateid::CURRENT, after)));
     ops.push(wire::getattr(wire::OBJECT));
-    ops.extend(extended.then(wire::all_access));
+    ops.extend(extras.access.then(wire::all_access));
     ops.push(Op::Close(CloseArgs { seqid: 0, stateid: Stateid::CURRENT }));
-    if extended {
+    if extras.directory {
         ops.extend([Op::RestoreFh(()), wire::getattr(wire::OBJECT)]);
     }
     Ok(ops)

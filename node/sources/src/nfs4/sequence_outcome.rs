@@ -20,6 +20,8 @@ pub(super) enum SequenceOutcome {
     TooManyOps,
     /// The server at the other end of this connection does not know the session, and has run nothing.
     UnknownSession,
+    /// The server has withdrawn the slot, and has run nothing.
+    UnknownSlot,
     /// The session is gone.
     Lost,
     /// The call failed and is not retried.
@@ -56,12 +58,8 @@ fn sequence_failed(status: Status, unknown: bool) -> SequenceOutcome {
         Status::ConnNotBoundToSession => SequenceOutcome::Bind,
         Status::SeqFalseRetry => SequenceOutcome::Consumed,
         Status::BadSession => SequenceOutcome::UnknownSession,
-        Status::DeadSession
-        | Status::StaleClientid
-        | Status::Expired
-        | Status::BadSlot
-        | Status::BadHighSlot
-        | Status::SeqMisordered => {
+        Status::BadSlot => SequenceOutcome::UnknownSlot,
+        Status::DeadSession | Status::StaleClientid | Status::Expired | Status::BadHighSlot | Status::SeqMisordered => {
             tracing::debug!(status = status.name(), unknown, "session with the source lost");
             SequenceOutcome::Lost
         }

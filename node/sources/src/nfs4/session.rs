@@ -43,6 +43,8 @@ use crate::rpc::{
 const REQUEST_FRAME: u32 = 1024;
 /// Room for everything in a reply around its payload.
 const REPLY_FRAME: u32 = 2048;
+/// The RPC header, the COMPOUND's header and the result of SEQUENCE.
+const REPLY_HEAD: usize = 24 + 12 + 44;
 /// Lower bound of the operation limit. Any server accepts this many, because the Linux client needs them.
 const OPERATIONS_MIN: usize = 7;
 /// READ and WRITE sizes are multiples of this.
@@ -151,10 +153,10 @@ impl Session {
         refused > OPERATIONS_MIN
     }
 
-    /// Whether a mutation may be extended to `operations` operations with optional attributes. The reply must also fit
+    /// Whether a mutation may have this many operations after SEQUENCE, whose results take `bytes`. The reply must fit
     /// into the server's reply cache.
-    pub fn has_room(&self, operations: usize) -> bool {
-        self.operations() >= operations && self.fore.max_response_size_cached >= 2048
+    pub fn has_room(&self, operations: usize, bytes: usize) -> bool {
+        self.operations() >= operations && self.fore.max_response_size_cached as usize >= REPLY_HEAD + bytes
     }
 
     /// Maximum WRITEs per COMPOUND. knfsd in Linux 6.1 stores wrong bytes for every WRITE after the first, because it
@@ -298,6 +300,12 @@ impl Session {
         self.slots.lock().release(taken, advanced);
     }
 
+    fn retire(&self, taken: SlotUse) {
+        let mut slots = self.slots.lock();
+        slots.retire(taken);
+        self.scheduler.set_supply(slots.usable());
+    }
+
     /// Applies the server's target for the highest slot ID of the session `id`.
     pub fn set_target(&self, id: SessionId, highest: u32) {
         let mut slots = self.slots.lock();
@@ -362,6 +370,16 @@ impl SlotGuard {
         self.permit.iter().for_each(|permit| permit.replied(latency));
     }
 
+    pub fn is_of(&self, session: &Arc<Session>) -> bool {
+        Arc::ptr_eq(&self.session, session)
+    }
+
+    /// Releases a slot that the server has withdrawn.
+    pub fn retire(mut self) {
+        self.done = true;
+        self.session.retire(self.taken);
+    }
+
     /// Releases the slot. `advanced`: the server has consumed the sequence ID.
     pub fn done(mut self, advanced: bool) {
         self.done = true;
@@ -417,6 +435,7 @@ async fn recover_slot(session: Arc<Session>, taken: SlotUse, waiting: Option<one
                 session.release(taken, true);
                 return;
             }
+            Some(Err(Status::BadSlot)) if taken.slot > 0 => return session.retire(taken),
             Some(Err(Status::Delay)) | None => {}
             Some(Err(status)) => {
                 tracing::debug!(

@@ -64,6 +64,15 @@ impl Slots {
         }
     }
 
+    /// Lowers the target to below a slot that the server has withdrawn. If it grants the slot again, that starts afresh.
+    pub fn retire(&mut self, taken: SlotUse) {
+        let Some(table) = self.table(taken.session) else { return };
+        table.target = table.target.min(taken.slot.max(1) as usize);
+        if let Some(slot) = table.slots.get_mut(taken.slot as usize) {
+            *slot = Slot { sequence: 0, busy: false };
+        }
+    }
+
     /// Applies the server's target for a session's highest slot ID. Returns whether it has changed.
     pub fn set_target(&mut self, session: SessionId, highest: u32) -> bool {
         self.table(session).is_some_and(|table| {

@@ -107,6 +107,10 @@ impl State {
         })
     }
 
+    fn must_wait(&self, class: Class) -> bool {
+        self.queues.contains_key(&class) || !self.has_room(class)
+    }
+
     fn count(&mut self, class: Class, change: isize) {
         let own = self.exports.entry(class.export).or_default();
         for index in Portion::of(class).map(|portion| portion as usize) {
@@ -177,11 +181,16 @@ impl Scheduler {
         Arc::new(Self { state, short_of_slots: Notify::new(), connections, connections_max })
     }
 
+    /// Whether a call of this class would be queued now.
+    pub fn must_wait(&self, class: Class) -> bool {
+        self.state.lock().must_wait(class)
+    }
+
     /// Waits until a call may be sent. Cancel-safe.
     pub async fn admit(self: &Arc<Self>, class: Class) -> Permit {
         let (_queued, admitted) = {
             let mut state = self.state.lock();
-            if !state.queues.contains_key(&class) && state.has_room(class) {
+            if !state.must_wait(class) {
                 state.count(class, 1);
                 return Permit { scheduler: self.clone(), class };
             }
