@@ -52,6 +52,8 @@ pub(crate) struct ConnectionLoad {
     destination: AtomicU64,
     /// Another node relays the calls.
     is_relayed: AtomicBool,
+    /// The socket has not taken all replies.
+    has_unsent: AtomicBool,
     /// Exports on which the NFSv3 client's mutations from earlier connections have ended.
     settled: Mutex<HashMap<ExportId, Arc<OnceCell<()>>>>,
 }
@@ -76,6 +78,14 @@ impl ConnectionLoad {
 
     pub(crate) fn set_relayed(&self) {
         self.is_relayed.store(true, Ordering::Relaxed);
+    }
+
+    fn is_relayed(&self) -> bool {
+        self.is_relayed.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_unsent(&self, has_unsent: bool) {
+        self.has_unsent.store(has_unsent, Ordering::Relaxed);
     }
 
     /// Records that a call has used an export.
@@ -118,7 +128,7 @@ impl<'a> Admission<'a> {
         }
         let (calls, calls_max) = slots.unwrap_or((&load.calls, CALLS_IN_FLIGHT_MAX));
         // A relayed call may wait only while it has its reservation at the other node.
-        let until = load.is_relayed.load(Ordering::Relaxed).then(|| Instant::now() + RELAYED_WAIT);
+        let until = (self.bytes > UNRESERVED_MAX && load.is_relayed()).then(|| Instant::now() + RELAYED_WAIT);
         let own = |pool, weight, capacity| (pool, Claim { weight, capacity }, None);
         let claims = [
             Some(own(calls, 1, calls_max)),
@@ -139,6 +149,11 @@ impl<'a> Admission<'a> {
         (self.shares, self.is_mutation) = (shares, is_mutation);
         load.mutations.fetch_add(usize::from(is_mutation), Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Whether the client has not taken the connection's earlier replies yet.
+    pub(crate) fn has_unsent_replies(&self) -> bool {
+        self.load.has_unsent.load(Ordering::Relaxed)
     }
 
     /// Whether the connection's floating address has moved to another node.

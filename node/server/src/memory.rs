@@ -18,14 +18,16 @@ use crate::{
     state::fair_share::{Claim, Pool},
 };
 
-/// The budget of a node with little RAM. Its share for one export fills 10 Gbit/s at 100 ms.
-const BUDGET_DEFAULT: usize = 320 << 20;
+/// The budget of a node with little RAM. Its share for one export fills 10 Gbit/s at 80 ms.
+const BUDGET_DEFAULT: usize = 256 << 20;
 /// Room for several of the largest records.
 const BUDGET_MIN: usize = 64 << 20;
 /// Calls up to this size need no reservation. They are limited by their number.
 pub(crate) const UNRESERVED_MAX: usize = 8 << 10;
 /// The size of a READ result while the queues of replies are full.
 pub(crate) const SHORT_READ: u32 = 64 << 10;
+/// The same for a connection whose earlier replies are still queued. Each may have many READs waiting.
+pub(crate) const SHORTEST_READ: u32 = 4 << 10;
 const KIB: usize = 1024;
 
 /// Memory for one call, released on drop.

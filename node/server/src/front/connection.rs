@@ -440,6 +440,7 @@ impl Connection<'_> {
             }
         }
         self.output.update_global_count();
+        self.relay.load.set_unsent(!self.output.is_empty());
         let unsent = self.stream.unsent_bytes();
         if unsent > 0 {
             self.stream.flush()?;

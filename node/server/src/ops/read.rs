@@ -19,7 +19,12 @@ use forebay_proto::{
 use forebay_telemetry::trace;
 
 use super::{Context, FastResult, OutOfLine, authorize, authorize_now, layouts, regular};
-use crate::{files::ExportObject, load::ResultCharge, memory::SHORT_READ};
+use crate::{
+    connection_load::Admission,
+    files::ExportObject,
+    load::ResultCharge,
+    memory::{SHORT_READ, SHORTEST_READ},
+};
 
 /// From this size on, copying a local file's data takes longer than handing the read to another thread.
 const OFFLOAD_BYTES: u32 = 128 << 10;
@@ -94,17 +99,20 @@ pub(super) fn data_now(cx: &Context<'_>, args: &ReadArgs) -> FastResult<ReadData
 
 /// The number of bytes to read. A short read is always allowed, and the reply must fit the session's limit.
 fn count(cx: &Context<'_>, args: &ReadArgs) -> u32 {
-    let max = if cx.server.memory.shortens_reads() { SHORT_READ } else { PAYLOAD_MAX };
-    args.count.min(max).min(cx.payload_room())
+    args.count.min(short_read(cx).unwrap_or(PAYLOAD_MAX)).min(cx.payload_room())
+}
+
+/// The limit on a result while the queues of replies are full.
+fn short_read(cx: &Context<'_>) -> Option<u32> {
+    let is_slow = || cx.admission.as_ref().is_some_and(Admission::has_unsent_replies);
+    cx.server.memory.shortens_reads().then(|| if is_slow() { SHORTEST_READ } else { SHORT_READ })
 }
 
 /// Shortens a result while the queues of replies are full, which they may have become during the read. It is then
 /// copied, because a slice would keep its whole chunk allocated.
 fn within_memory(cx: &Context<'_>, args: &ReadArgs, data: Bytes, eof: bool) -> ReadData {
-    if !cx.server.memory.shortens_reads() {
-        return ReadData { data, eof };
-    }
-    let kept = data.len().min(SHORT_READ as usize);
+    let Some(max) = short_read(cx) else { return ReadData { data, eof } };
+    let kept = data.len().min(max as usize);
     let eof = eof && kept == data.len();
     cx.server.memory.short_reads.increment((!eof && kept < args.count as usize).into());
     ReadData { data: Bytes::copy_from_slice(&data[..kept]), eof }
