@@ -206,6 +206,8 @@ pub struct ColdState {
     pub(crate) has_default_acl: Option<(CoarseTime, bool)>,
     /// The file has changed since this state was allocated, and within its current attribute timeout.
     has_changed: bool,
+    /// The dentries were carried across a mutation that the source did not report as atomic.
+    pub(crate) may_hide_change: bool,
     /// The number of [`Retained`] pins.
     retainers: u32,
     /// The dentries of a directory.
@@ -321,21 +323,31 @@ impl FileState {
     }
 
     /// Whether the attributes are recent enough for `need`, for an operation that begins at `now`. If cached content
-    /// was kept across mutations, the age counts from the first of them, except for an OPEN of a directory.
+    /// was kept across mutations, the age counts from the first of them; for an OPEN, only if they may hide a change.
     pub fn is_fresh(&self, policy: &Policy, need: Freshness, now: Instant) -> bool {
-        // Carried content is as old as the first mutation that it was carried across. Dentries need not be newer for an
-        // OPEN: they are carried only if the source reports an atomic change.
-        let is_directory_open = need == Freshness::Open && self.attributes.kind == FileKind::Directory;
-        let now = if self.carried_ms == 0 || is_directory_open || need == Freshness::Now {
-            now
-        } else {
-            now + self.carried_for()
+        let now = match need {
+            _ if self.carried_ms == 0 => now,
+            Freshness::Now => now,
+            Freshness::Open => now + self.unproven_for(),
+            Freshness::Timeout | Freshness::Recent => now + self.carried_for(),
         };
         self.asked.is_some_and(|validated_at| self.would_be_fresh(validated_at, policy, need, now))
     }
 
     pub(super) fn carried_for(&self) -> Duration {
         Duration::from_millis(self.carried_ms.into())
+    }
+
+    /// For how long the content has been carried across mutations behind which another machine's change may hide.
+    pub(crate) fn unproven_for(&self) -> Duration {
+        let is_proven = self.attributes.kind == FileKind::Directory && self.cold().is_none_or(|it| !it.may_hide_change);
+        if is_proven { Duration::ZERO } else { self.carried_for() }
+    }
+
+    /// Whether this node is writing the file: its last mutations have met no other change, and the source has returned
+    /// the attributes within [`OPEN_VALIDITY`].
+    pub(crate) fn is_being_written(&self, now: Instant) -> bool {
+        self.carried_ms > 0 && self.asked.is_some_and(|at| now.saturating_duration_since(at) < OPEN_VALIDITY)
     }
 
     /// When this node requested the attributes, from the source or from the file owner.
@@ -607,8 +619,9 @@ impl FileState {
     }
 
     fn clear_dentries(&mut self) {
-        if let Some(dentries) = self.dentries() {
-            dentries.clear();
+        if let Some(cold) = &mut self.cold {
+            cold.may_hide_change = false;
+            cold.dentries.iter_mut().for_each(DentryCache::clear);
         }
     }
 

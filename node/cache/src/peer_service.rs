@@ -131,8 +131,8 @@ impl CachedSource {
             Grant::Once => Validity::Once,
             Grant::Refused(_) => return None,
         };
-        // Data that was carried across mutations is older than the attributes. Dentries are carried only with proof.
-        let carried = if file.kind() == FileKind::Regular { state.carried_for() } else { Duration::ZERO };
+        // Content that was carried across mutations is older than the attributes.
+        let carried = state.unproven_for();
         let age =
             state.asked.map_or(0, |validated_at| (now.saturating_duration_since(validated_at) + carried).as_millis());
         Some(AttributeGrant {
@@ -387,15 +387,8 @@ impl CachedSource {
         self.attributes.revalidate(user, &dir, Freshness::Timeout).await?;
         let before = dir.state().attributes.clone();
         loop {
-            let cached = if access.execute { self.directories.page_now(&dir, cookie) } else { None };
-            let FetchedPage { page: resolved, version_id, is_fresh } = match cached {
-                Some((page, version_id)) => FetchedPage { page, version_id: Some(version_id), is_fresh: false },
-                None => {
-                    self.directories
-                        .fetch_page(&for_client(user), &dir, (cookie, bytes as usize), access.execute, false)
-                        .await?
-                }
-            };
+            let FetchedPage { page: resolved, version_id, is_fresh } =
+                self.directories.page_for_peer(user, &dir, (cookie, bytes as usize), access.execute).await?;
             let page = &resolved.page;
             if resolved.is_empty() && !page.eof {
                 // The page has only hidden entries.

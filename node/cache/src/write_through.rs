@@ -67,9 +67,13 @@ impl<'a> Mutation<'a> {
         state.is_only_mutation(self.ticket, before) && state.may_carry(self.began, &self.source.policy())
     }
 
-    /// Whether the source's reply shows that this mutation was the only change of the directory.
+    /// Whether the source's reply shows no other change of the directory. Unless the reply is atomic, one may hide
+    /// between its two change attributes. Equal ones then mean that the earlier state is unknown.
     fn is_only_change(&self, dir_change: &DirectoryChange) -> bool {
-        dir_change.atomic && self.file.state().is_only_mutation(self.ticket, Some(dir_change.before))
+        let DirectoryChange { atomic, before, after, attributes } = dir_change;
+        (*atomic || before != after)
+            && attributes.as_ref().is_none_or(|attributes| attributes.change == *after)
+            && self.file.state().is_only_mutation(self.ticket, Some(*before))
     }
 
     fn end(mut self, after: Option<&FileAttributes>, carried: Option<CarriedContent>) {
@@ -275,6 +279,7 @@ impl CachedSource {
         let (after, has_attributes) = {
             let mut state = dir.state();
             if is_exclusive {
+                state.cold_mut().may_hide_change |= !dir_change.atomic;
                 for (name, key) in names {
                     state.remove_spellings(name);
                     state.set_name(name, *key);
@@ -396,7 +401,9 @@ impl CachedSource {
         // On failure, dropping `silly` removes the silly-rename link again.
         let (from_change, to_change) = renamed?;
         // The cached dentries say what was moved, and over what, only if neither directory had changed at the source.
-        let are_unchanged = from_mutation.is_only_change(&from_change)
+        let are_unchanged = from_change.atomic
+            && to_change.atomic
+            && from_mutation.is_only_change(&from_change)
             && to_mutation.as_ref().is_none_or(|it| it.is_only_change(&to_change));
         let key = moved.as_ref().map(|file| file.key()).filter(|_| are_unchanged);
         // RENAME does nothing if both names are links to one object.

@@ -84,7 +84,10 @@ impl DataCache {
         began: Instant,
     ) -> Result<(), SourceError> {
         // An append at an outdated size would overwrite data, which no attribute timeout may allow.
-        if stale == StalePolicy::Refuse && self.context.policy().consistency == Consistency::Scratch {
+        if stale == StalePolicy::Refuse
+            && self.context.policy().consistency == Consistency::Scratch
+            && !file.state().is_being_written(began)
+        {
             return self.attributes.access_at_source(user, file).await.map(drop);
         }
         let lack = self.lack(user, file, began)?;

@@ -77,6 +77,7 @@ impl DirectoryCache {
 
     /// Whether a dentry that leads to this object is recent enough. A file system can be mounted on a directory without
     /// a change of the parent, so such a dentry has a timeout of its own.
+    #[inline]
     pub(crate) fn is_name_current(&self, file: &CachedFile) -> bool {
         let is_current = |named_at: Instant| {
             named_at.elapsed() < self.context.policy().max_timeout(FileKind::Directory)

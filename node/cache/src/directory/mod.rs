@@ -245,6 +245,32 @@ impl DirectoryCache {
         }
     }
 
+    /// The page after `cookie`, for a peer. Waits once for a request of that page that is in flight.
+    pub(crate) async fn page_for_peer(
+        &self,
+        user: &Credentials,
+        dir: &Arc<CachedFile>,
+        (cookie, bytes): (u64, usize),
+        is_shareable: bool,
+    ) -> Result<FetchedPage, SourceError> {
+        let cached = || {
+            let (page, version_id) = self.page_now(dir, cookie).filter(|_| is_shareable)?;
+            Some(FetchedPage { page, version_id: Some(version_id), is_fresh: false })
+        };
+        if let Some(page) = cached() {
+            return Ok(page);
+        }
+        let may_share = is_shareable && self.context.policy().caches_attributes();
+        let joined = may_share.then(|| self.listing.join((dir.key(), cookie)));
+        if let Some((flight, None)) = &joined {
+            let _ = tokio::time::timeout(FOLLOWER_WAIT, flight.clone()).await;
+            if let Some(page) = cached() {
+                return Ok(page);
+            }
+        }
+        self.fetch_page(&for_client(user), dir, (cookie, bytes), is_shareable, false).await
+    }
+
     /// Fetches current attributes from the file owners. `None` if one of the objects has vanished.
     async fn fetch_attributes(
         self: &Arc<Self>,

@@ -76,10 +76,12 @@ impl DirectoryCache {
             let _ = flight.await;
             return Ok(None);
         }
-        // Only the source's reply to this user is the user's own listing.
-        let needs_own =
-            needs.has(Needs::FRESH) || needs.has(Needs::ALL_NAMES) && !dir.state().has_all_names(digest(&ctx.user));
-        let cached = self.page_now(dir, cookie).map(|(page, _)| page).filter(|_| !needs_own);
+        // Only the source's reply to this user is the user's own listing. The first request goes to the directory's
+        // owner nevertheless, because other nodes may run the same job.
+        let cached = self.page_now(dir, cookie).map(|(page, _)| page);
+        let lacks_names = needs.has(Needs::ALL_NAMES) && !dir.state().has_all_names(digest(&ctx.user));
+        let needs_own = needs.has(Needs::FRESH) || lacks_names && cached.is_some();
+        let cached = cached.filter(|_| !needs_own);
         let invalid_entries = |page: &ResolvedPage| {
             if needs.has(Needs::LISTING) { self.invalid_entries(page) } else { InvalidEntries::default() }
         };

@@ -107,3 +107,22 @@ async fn nodes_that_prefetch_the_same_files_share_the_owners_request() {
     }
     assert_eq!(cluster.upstream.read_bytes.load(Ordering::Relaxed), u64::from(SIZE));
 }
+
+#[apply(in_virtual_time)]
+async fn nodes_that_walk_one_tree_together_share_its_listings() {
+    let policy = Policy::preset(Consistency::Scratch);
+    let cluster = Cluster::start(3, CachedOptions { policy, ..CachedOptions::default() }).await;
+    for dir in 0..DIRECTORIES {
+        (0..FILES).for_each(|file| cluster.files.put(&format!("{dir}/{dir}-{file}"), b"data"));
+    }
+    // The root's cached attributes predate the directories.
+    sleep(policy.acdirmin).await;
+    cluster.upstream.delay_us.store(70_000, Ordering::Relaxed);
+    cluster.upstream.take_calls();
+    for sizes in futures_util::future::join_all((1..=3).map(|node| walk(cluster.node(node)))).await {
+        assert_eq!(sizes.len() as u64, DIRECTORIES * FILES);
+    }
+    let calls = cluster.upstream.take_calls();
+    let listings: u64 = calls.iter().filter(|(kind, _)| kind.starts_with("readdir")).map(|(_, count)| count).sum();
+    assert!(listings <= DIRECTORIES * 3 / 2, "{calls:?}");
+}

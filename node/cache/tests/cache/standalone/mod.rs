@@ -13,6 +13,7 @@ mod prefetch;
 mod quotas;
 mod races;
 mod reconfiguration;
+mod round_trips;
 mod unresponsive;
 
 use std::{sync::Arc, time::Duration};
