@@ -18,13 +18,14 @@ use forebay_meta::{
     state::NodeId,
 };
 use parking_lot::Mutex;
-use tokio::net::TcpListener;
+use tokio::{net::TcpListener, runtime::Handle};
 
 use crate::{
     address,
     chunks::PeerMetrics,
     control::{Control, Handlers},
     identity::PeerIdentity,
+    lease_runtime::LeaseRuntime,
     listen,
     options::ClusterConfig,
     transport::{BINDING_BYTES, ControlChannels, ControlListener, JoinConnection, JoinHandler},
@@ -67,6 +68,11 @@ pub trait Host: Send + Sync + 'static {
         None
     }
 
+    /// The runtime on which node leases are renewed.
+    fn lease_runtime(&self) -> Handle {
+        Handle::current()
+    }
+
     /// Stops serving.
     async fn close(&self);
 }
@@ -99,6 +105,7 @@ pub(crate) struct Machine {
     control: Mutex<Option<TcpListener>>,
     chunks: Mutex<Option<TcpListener>>,
     listener: OnceLock<Arc<ControlListener>>,
+    leases: LeaseRuntime,
 }
 
 impl Machine {
@@ -121,6 +128,7 @@ impl Machine {
             control: Mutex::new(Some(control)),
             chunks: Mutex::new(Some(chunks)),
             listener: OnceLock::new(),
+            leases: LeaseRuntime::start().context("cannot start the threads for node leases")?,
         })
     }
 }
@@ -149,16 +157,22 @@ impl Host for Machine {
     ) -> anyhow::Result<(MetadataStore, Arc<dyn Control>, Arc<Handlers>)> {
         let listener = self.listener.get().context("the control port is not served yet")?;
         let client = ControlChannels::new(identity.clone(), locate)?;
-        let channels = client.clone();
+        let (channels, leases) = (client.clone(), self.leases.clone());
         // Prefer the address in the metadata store. A new node has only the one in the Raft membership.
-        let connect = move |peer: &Peer| Ok(channels.channel_with_fallback(NodeId(peer.id), peer.address.parse().ok()));
-        let metadata = MetadataStore::member(&self.data_dir, identity.node, Grpc::new(Arc::new(connect))).await?;
-        listener.become_node(identity, Arc::new(metadata.group().clone()))?;
+        let connect = move |peer: &Peer| Ok(channels.raft_channel(&leases, NodeId(peer.id), peer.address.parse().ok()));
+        let (data_dir, node) = (self.data_dir.clone(), identity.node);
+        let open = async move { MetadataStore::member(&data_dir, node, Grpc::new(Arc::new(connect))).await };
+        let metadata = self.leases.handle().spawn(open).await??;
+        listener.become_node_with(identity, Arc::new(metadata.group().clone()), Some(&self.leases))?;
         Ok((metadata, client, listener.handlers().clone()))
     }
 
     fn take_chunk_listener(&self) -> Option<TcpListener> {
         self.chunks.lock().take()
+    }
+
+    fn lease_runtime(&self) -> Handle {
+        self.leases.handle().clone()
     }
 
     async fn close(&self) {

@@ -16,6 +16,8 @@ pub mod host;
 pub mod identity;
 #[cfg(feature = "member")]
 pub mod join;
+#[cfg(feature = "member")]
+mod lease_runtime;
 pub mod listen;
 #[cfg(feature = "member")]
 pub mod membership;

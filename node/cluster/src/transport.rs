@@ -53,6 +53,7 @@ use crate::{
     chunks::{PeerMetrics, Refused},
     control::{CallError, Control, Handler, Handlers, MESSAGE_MAX, Topic},
     identity::{IdentityError, PeerIdentity, UNAUTHENTICATED_NAME, unauthenticated_client, unauthenticated_server},
+    lease_runtime::LeaseRuntime,
     listen::Acceptor,
 };
 
@@ -69,6 +70,8 @@ use schema::{
 
 /// The refusal of a join request. Released nodes send this text.
 pub(crate) const JOIN_REJECTED: &str = "join request rejected; check the join token";
+/// The ALPN name of HTTP/2 for Raft and heartbeats, which the lease threads serve. Earlier releases choose `h2` instead.
+const ALPN_LEASE: &[u8] = b"forebay-lease";
 const FRAME_MAX: usize = MESSAGE_MAX + 1024;
 /// TLS handshake timeout.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -130,6 +133,14 @@ struct TlsConnection {
     join_permit: Option<OwnedSemaphorePermit>,
 }
 
+impl TlsConnection {
+    /// Moves a connection for Raft or heartbeats to the lease threads, and returns their queue.
+    fn move_to(&mut self, (queue, runtime): (Incoming, LeaseRuntime)) -> Option<Incoming> {
+        let (socket, session) = self.stream.get_mut();
+        (session.alpn_protocol() == Some(ALPN_LEASE) && runtime.adopt(socket).is_ok()).then_some(queue)
+    }
+}
+
 impl Connected for TlsConnection {
     type ConnectInfo = PeerAuth;
     fn connect_info(&self) -> PeerAuth {
@@ -164,6 +175,8 @@ struct Routes {
     joining: Incoming,
     /// The queue for members' connections; `None` until this node is a member itself.
     members: Option<Incoming>,
+    /// The queue for those of them that have negotiated [`ALPN_LEASE`].
+    leases: Option<(Incoming, LeaseRuntime)>,
 }
 
 /// The server side of the control port.
@@ -189,7 +202,7 @@ impl ControlListener {
     ) -> Result<Arc<Self>, IdentityError> {
         let address = listener.local_addr().expect("a listener has an address");
         let (connections, incoming) = mpsc::channel(ACCEPT_QUEUE);
-        let routes = Routes { tls: unauthenticated_server()?, joining: connections, members: None };
+        let routes = Routes { tls: unauthenticated_server()?, joining: connections, members: None, leases: None };
         let routes = Arc::new(RwLock::new(routes));
         let control = Self {
             address,
@@ -221,16 +234,37 @@ impl ControlListener {
     /// # Errors
     /// The identity has no TLS credentials.
     pub fn become_node(&self, identity: &PeerIdentity, raft: Arc<dyn Endpoint>) -> Result<(), IdentityError> {
-        let (_, tls) = identity.control()?;
+        self.become_node_with(identity, raft, None)
+    }
+
+    /// As [`ControlListener::become_node`], with a runtime for the connections of Raft and heartbeats.
+    pub(crate) fn become_node_with(
+        &self,
+        identity: &PeerIdentity,
+        raft: Arc<dyn Endpoint>,
+        leases: Option<&LeaseRuntime>,
+    ) -> Result<(), IdentityError> {
+        let (_, mut tls) = identity.control()?;
+        let members = self.serve_members(identity, raft.clone());
+        let leases = leases.map(|runtime| {
+            Arc::make_mut(&mut tls).alpn_protocols.insert(0, ALPN_LEASE.to_vec());
+            let _entered = runtime.handle().enter();
+            (self.serve_members(identity, raft), runtime.clone())
+        });
+        let mut routes = self.routes.write();
+        (routes.tls, routes.members, routes.leases) = (tls, Some(members), leases);
+        Ok(())
+    }
+
+    /// Starts a server for members on the current runtime, and returns its queue.
+    fn serve_members(&self, identity: &PeerIdentity, raft: Arc<dyn Endpoint>) -> Incoming {
         let (connections, incoming) = mpsc::channel(ACCEPT_QUEUE);
         let verifier = identity.clone();
         let authenticate = move |request| require_node(&verifier, request);
         let raft = InterceptedService::new(Grpc::service(identity.node.0, raft), authenticate);
         let service = self.service(Some(identity.clone()));
         self.serve(tonic::transport::Server::builder().add_service(service).add_service(raft), incoming);
-        let mut routes = self.routes.write();
-        (routes.tls, routes.members) = (tls, Some(connections));
-        Ok(())
+        connections
     }
 
     /// The request handlers, by topic.
@@ -303,16 +337,19 @@ async fn accept(
             metrics.refuse(Refused::Busy);
             return None;
         };
-        let (tls, joining, members) = {
+        let (tls, joining, members, leases) = {
             let routes = routes.read();
-            (routes.tls.clone(), routes.joining.clone(), routes.members.clone())
+            (routes.tls.clone(), routes.joining.clone(), routes.members.clone(), routes.leases.clone())
         };
         let join_permits = join_permits.clone();
         let metrics = metrics.clone();
         Some(async move {
             match time::timeout(HANDSHAKE_TIMEOUT, accept_tls(stream, address, tls)).await {
                 Ok(Ok(mut connection)) => {
-                    let members = members.filter(|_| connection.auth.chain.is_some());
+                    let members = match connection.auth.chain {
+                        Some(_) => leases.and_then(|leases| connection.move_to(leases)).or(members),
+                        None => None,
+                    };
                     let connections = match members {
                         Some(members) => members,
                         None => {
@@ -456,8 +493,11 @@ pub type AddressLookup = Arc<dyn Fn(NodeId) -> Option<SocketAddr> + Send + Sync>
 pub struct ControlChannels {
     identity: PeerIdentity,
     tls: Arc<rustls::ClientConfig>,
+    /// As `tls`, for a connection that the lease threads of both ends serve.
+    lease_tls: Arc<rustls::ClientConfig>,
     find: AddressLookup,
-    channels: Mutex<HashMap<NodeId, (SocketAddr, Channel)>>,
+    /// By node, and by whether the lease threads use it.
+    channels: Mutex<HashMap<(NodeId, bool), (SocketAddr, Channel)>>,
     /// The time of the last failure to connect, by node.
     down: Mutex<HashMap<NodeId, Instant>>,
 }
@@ -469,22 +509,31 @@ impl ControlChannels {
     /// The identity has no TLS credentials.
     pub fn new(identity: PeerIdentity, find: AddressLookup) -> Result<Arc<Self>, IdentityError> {
         let (tls, _) = identity.control()?;
-        Ok(Arc::new(Self { identity, tls, find, channels: Mutex::default(), down: Mutex::default() }))
+        let mut lease_tls = tls.clone();
+        Arc::make_mut(&mut lease_tls).alpn_protocols.insert(0, ALPN_LEASE.to_vec());
+        Ok(Arc::new(Self { identity, tls, lease_tls, find, channels: Mutex::default(), down: Mutex::default() }))
     }
 
     /// A channel to a node at a fixed address. It connects on first use.
     pub fn channel(&self, node: NodeId, address: SocketAddr) -> Channel {
-        self.channel_to(node, Arc::new(move |_| Some(address)))
+        self.channel_to(node, Arc::new(move |_| Some(address)), &self.tls)
     }
 
     /// A channel that looks up the node's address each time it connects, and falls back to `fallback`.
     pub fn channel_with_fallback(&self, node: NodeId, fallback: Option<SocketAddr>) -> Channel {
         let find = self.find.clone();
-        self.channel_to(node, Arc::new(move |node| find(node).or(fallback)))
+        self.channel_to(node, Arc::new(move |node| find(node).or(fallback)), &self.tls)
     }
 
-    fn channel_to(&self, node: NodeId, find: AddressLookup) -> Channel {
-        let connector = TlsConnector::from(self.tls.clone());
+    /// As [`ControlChannels::channel_with_fallback`], on the lease threads.
+    pub(crate) fn raft_channel(&self, runtime: &LeaseRuntime, node: NodeId, fallback: Option<SocketAddr>) -> Channel {
+        let (find, _entered) = (self.find.clone(), runtime.handle().enter());
+        self.channel_to(node, Arc::new(move |node| find(node).or(fallback)), &self.lease_tls)
+    }
+
+    /// The channel's tasks run on the current runtime.
+    fn channel_to(&self, node: NodeId, find: AddressLookup, tls: &Arc<rustls::ClientConfig>) -> Channel {
+        let connector = TlsConnector::from(tls.clone());
         let name = self.identity.server_name(node);
         let connect = tower::service_fn(move |_: Uri| {
             let (connector, name, address) = (connector.clone(), name.clone(), find(node));
@@ -502,12 +551,13 @@ impl ControlChannels {
             return Err(CallError::NotSent(format!("node {} was recently unreachable", node.0)));
         }
         let address = (self.find)(node).ok_or_else(|| CallError::NotSent(format!("node {} is unknown", node.0)))?;
-        let mut channels = self.channels.lock();
-        match channels.get(&node) {
+        let (mut channels, is_for_leases) = (self.channels.lock(), LeaseRuntime::is_current());
+        match channels.get(&(node, is_for_leases)) {
             Some((cached, channel)) if *cached == address => Ok(channel.clone()),
             _ => {
-                let channel = self.channel(node, address);
-                channels.insert(node, (address, channel.clone()));
+                let tls = if is_for_leases { &self.lease_tls } else { &self.tls };
+                let channel = self.channel_to(node, Arc::new(move |_| Some(address)), tls);
+                channels.insert((node, is_for_leases), (address, channel.clone()));
                 Ok(channel)
             }
         }

@@ -133,6 +133,13 @@ impl Cluster {
         });
     }
 
+    /// As [`Cluster::run`], for a task on which node leases depend.
+    fn run_for_leases(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let runtime = self.host.lease_runtime();
+        let _entered = runtime.enter();
+        self.run(task);
+    }
+
     /// Starts the chunk server. Later calls do nothing.
     pub fn serve_chunks(&self, provider: Arc<dyn ChunkProvider>) {
         let Some(listener) = self.host.take_chunk_listener() else { return };
