@@ -69,6 +69,15 @@ async fn edited(bench: &Bench, edit: impl Fn(&mut Op) + Send + Sync + 'static) -
     (link, source)
 }
 
+/// Makes the server of an [`edited`] source delay the calls for a file.
+fn delay(op: &mut Op, file: ObjectId) {
+    if let Op::PutFh(args) = op
+        && args.handle[..] == *file.handle.as_bytes()
+    {
+        args.handle = forebay_proto::nfs4::FileHandle::new(Bytes::from_static(b"bad")).unwrap();
+    }
+}
+
 #[tokio::test]
 async fn waiting_revalidations_of_one_user_share_a_compound_and_survive_a_stale_one() {
     let bench = Bench::with(Lab::default(), |options| options.slots = 1).await;
@@ -93,20 +102,28 @@ async fn delayed_file_fails_alone_in_a_batch() {
     let bench = Bench::new().await;
     let files = private_files(&bench, 20).await;
     let delayed = files[7];
-    let (_link, source) = edited(&bench, move |op| {
-        if let Op::PutFh(args) = op
-            && args.handle[..] == *delayed.handle.as_bytes()
-        {
-            args.handle = forebay_proto::nfs4::FileHandle::new(Bytes::from_static(b"bad")).unwrap();
-        }
-    })
-    .await;
+    let (_link, source) = edited(&bench, move |op| delay(op, delayed)).await;
     let targets: Vec<_> = files.iter().copied().map(LookupTarget::Object).collect();
     let results = source.lookup_attributes_many(&user(0), &targets, ACCESS).await.unwrap();
     for (file, result) in files.iter().zip(results) {
         let expected = if *file == delayed { Err(SourceError::Unavailable) } else { Ok(*file) };
         assert_eq!(result.and_then(|result| result.object).map(|object| object.id), expected);
     }
+}
+
+#[tokio::test]
+async fn batch_gives_up_on_a_server_that_delays_everything() {
+    let bench = Bench::new().await;
+    let (file, calls) = (private_files(&bench, 1).await[0], Arc::new(parking_lot::Mutex::new(0)));
+    let counted = calls.clone();
+    let (_link, source) = edited(&bench, move |op| match op {
+        Op::Sequence(_) => *counted.lock() += 1,
+        op => delay(op, file),
+    })
+    .await;
+    let results = source.lookup_attributes_many(&user(0), &vec![LookupTarget::Object(file); 1000], ACCESS).await;
+    assert!(results.unwrap().iter().all(|result| result.as_ref().err() == Some(&SourceError::Unavailable)));
+    assert!(*calls.lock() < 100, "{} calls", calls.lock());
 }
 
 #[tokio::test]

@@ -41,3 +41,25 @@ async fn open_at_the_source_ends_as_soon_as_the_file_is_closed_and_unlinked() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn released_opens_are_closed_together_also_behind_one_that_fails() {
+    use forebay_node::source::remote::RemoteSource;
+
+    use crate::nfs4_source::{Bench, user};
+
+    let bench = Bench::new().await;
+    let (root, mut pins) = (bench.root().await, Vec::new());
+    for name in (0..60).map(|number| number.to_string()) {
+        std::fs::write(bench.lab.path(&name), "data").unwrap();
+        let file = bench.find(&user(0), root, &name).await;
+        pins.push(bench.source.keep_open(&user(0), &file).await.unwrap());
+    }
+    let server = &bench.running.as_ref().unwrap().server;
+    assert_eq!(server.files.counts().0, 60);
+    std::fs::remove_file(bench.lab.path("30")).unwrap();
+    let before = bench.proxy.records();
+    drop(pins);
+    eventually("the files that exist are closed", || server.files.counts().0 <= 1).await;
+    assert!(bench.proxy.records() - before <= 20, "{} calls", bench.proxy.records() - before);
+}

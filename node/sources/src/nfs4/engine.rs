@@ -194,7 +194,7 @@ pub(super) struct Shared {
     pub flagged: Notify,
     outage: Outage,
     renewed_ms: AtomicU64,
-    started: Instant,
+    pub started: Instant,
 }
 
 impl Engine {

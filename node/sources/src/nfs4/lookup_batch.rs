@@ -30,6 +30,9 @@ const READS_MAX: usize = 1;
 /// The waits before the retries of a delayed target. The results of the other targets wait for them.
 const RETRY_DELAYS: [Duration; 3] = [Duration::from_millis(20), Duration::from_millis(40), Duration::from_millis(80)];
 
+/// After this many delays without a result in between, the server counts as overloaded and the remaining targets fail.
+const DELAYS_MAX: usize = 16;
+
 /// The resources available to, or needed by, a COMPOUND, excluding SEQUENCE.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Capacity {
@@ -181,7 +184,7 @@ impl Nfs4Source {
         let parallel = session.batch_concurrency(want.read > 0);
         let mut outcomes: Vec<Option<Result<LookupResult, SourceError>>> = (0..targets.len()).map(|_| None).collect();
         let mut queues = VecDeque::from([(0..targets.len()).collect::<VecDeque<_>>()]);
-        let mut retries = vec![0; targets.len()];
+        let (mut retries, mut delays) = (vec![0; targets.len()], 0);
         let start = async |steps, delay: Option<Duration>| {
             if let Some(delay) = delay {
                 tokio::time::sleep(delay).await;
@@ -203,6 +206,10 @@ impl Nfs4Source {
             }
             let Some(batch) = running.next().await else { break };
             let batch = batch?;
+            delays = if batch.outcomes.is_empty() { delays + usize::from(batch.delayed.is_some()) } else { 0 };
+            if delays > DELAYS_MAX {
+                break;
+            }
             for (index, result) in batch.outcomes {
                 outcomes[index] = Some(result);
             }

@@ -89,7 +89,10 @@ impl Nfs4Source {
             let (targets, mut senders) = leader.close();
             let want = LookupOptions { access, ..LookupOptions::default() };
             for (index, result) in self.lookup_on_slot(by, &targets, want, (slot, capacity)).await {
-                if let Some(sender) = senders[index].take() {
+                // A call of its own repeats an ACCESS that the server has delayed.
+                let lacks_access =
+                    matches!(&result, Ok(LookupResult { object: Ok(it), .. }) if access && it.access.is_none());
+                if let Some(sender) = senders[index].take().filter(|_| !lacks_access) {
                     // The member may have been cancelled.
                     let _ = sender.send(result);
                 }

@@ -198,10 +198,11 @@ impl Opens {
         self.all().len()
     }
 
-    /// The next open for a closing task to close. `None` also deregisters the task, which must then exit.
-    pub(super) fn next_to_close(&self) -> Option<(SourceHandle, Stateid)> {
+    /// Up to `max` opens for a closing task to close. `None` also deregisters the task, which must then exit.
+    pub(super) fn next_to_close(&self, max: usize) -> Option<Vec<(SourceHandle, Stateid)>> {
         let mut table = self.table.lock();
-        let next = table.to_close.pop();
+        let kept = table.to_close.len().saturating_sub(max);
+        let next = Some(table.to_close.split_off(kept)).filter(|next| !next.is_empty());
         table.closing -= usize::from(next.is_none());
         next
     }

@@ -21,7 +21,7 @@ use forebay_proto::{
     xdr::{List, Opaque},
 };
 use forebay_vfs::{
-    Credentials, SourceError, SourceHandle,
+    Credentials, SOURCE_HANDLE_MAX, SourceError, SourceHandle,
     remote::{OpenPin, Purpose, RequestContext},
 };
 use futures_util::StreamExt;
@@ -29,22 +29,26 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     callback,
-    engine::{Engine, Request},
-    errors::Failure,
+    engine::{Engine, Request, TOO_MANY_OPS},
+    errors::{Failure, is_retryable},
     open_table::{Key, Opens, current},
     session::Session,
     wire::{self, take},
 };
 use crate::counters::Kind;
 
-/// How long a file stays open after its release, because programs often reopen the same file.
+/// How long a file stays open after its release, because programs often reopen the same file. The end is rounded up to
+/// a whole second, so that several files share a COMPOUND.
 const LINGER: Duration = Duration::from_secs(3);
 /// An open that no client holds is closed after one to two of these periods without use.
 const IDLE_SWEEP: Duration = Duration::from_secs(3);
 /// Maximum concurrent reclaims after a server restart.
 const RECLAIMS_MAX: usize = 32;
-/// Maximum concurrent CLOSEs.
-const CLOSERS_MAX: usize = 8;
+/// Maximum concurrent COMPOUNDs of CLOSEs, and the CLOSEs in each.
+const CLOSERS_MAX: usize = 4;
+const CLOSES_MAX: usize = 24;
+/// The arguments of PUTFH and CLOSE.
+const CLOSE_BYTES: usize = 8 + SOURCE_HANDLE_MAX + 24;
 
 /// Keeps a file open at the source. After it is dropped, the file stays open for `LINGER` or until it loses a name.
 #[derive(Debug)]
@@ -65,9 +69,10 @@ impl Drop for OpenGuard {
         // Without a runtime, no further call can be sent.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let (engine, key, unlinked) = (self.engine.clone(), self.key.clone(), self.unlinked.clone());
+        let until = engine.started + Duration::from_secs((engine.started.elapsed() + LINGER).as_secs() + 1);
         runtime.spawn(async move {
             tokio::select! {
-                () = tokio::time::sleep(LINGER) => {}
+                () = tokio::time::sleep(until.saturating_duration_since(std::time::Instant::now())) => {}
                 () = unlinked.cancelled() => {}
                 () = engine.closed.cancelled() => return,
             }
@@ -240,7 +245,7 @@ pub(super) async fn send_close(
     stateid: Stateid,
     by: Option<&RequestContext>,
 ) -> Result<Status, SourceError> {
-    let ops = vec![wire::putfh(file), Op::Close(CloseArgs { seqid: 0, stateid })];
+    let ops = close_ops(file, stateid).into();
     let request = match by {
         Some(by) => Request::read_only(engine, Kind::Close, by, ops),
         None => Request::machine(engine, Kind::Close, ops),
@@ -268,18 +273,41 @@ pub(super) fn close(engine: &Arc<Engine>, file: &SourceHandle, stateid: Stateid)
     }
     let engine = engine.clone();
     tokio::spawn(async move {
-        while let Some((file, stateid)) = engine.opens.next_to_close() {
-            match send_close(&engine, &file, stateid, None).await {
+        // The other opens that are due now are queued meanwhile.
+        tokio::task::yield_now().await;
+        while let Some(mut opens) = engine.opens.next_to_close(closes_max(&engine)) {
+            let ops = opens.iter().flat_map(|(file, stateid)| close_ops(file, *stateid)).collect();
+            // Only the first CLOSE is retried in this COMPOUND, because it must not run twice.
+            match engine.call(Request { essential: 2, ..Request::machine(&engine, Kind::Close, ops) }).await {
+                Ok(results) => {
+                    let failed = (0..2 * opens.len()).find_map(|index| {
+                        Some((index / 2, results.status_at(index).unwrap_or(Status::ServerFault)))
+                            .filter(|(_, status)| *status != Status::Ok)
+                    });
+                    let done = failed.map_or(opens.len(), |(index, status)| index + usize::from(!is_retryable(status)));
+                    engine.opens.table.lock().to_close.extend(opens.drain(done..));
+                }
+                // The limit on operations has been lowered.
+                Err(TOO_MANY_OPS) if opens.len() > 1 => engine.opens.table.lock().to_close.append(&mut opens),
                 // The call limit is reached, so retry later.
                 Err(SourceError::Unavailable) if !engine.closed.is_cancelled() => {
-                    engine.opens.table.lock().to_close.push((file, stateid));
+                    engine.opens.table.lock().to_close.append(&mut opens);
                     tokio::time::sleep(Duration::from_secs(1)).await;
                 }
-                Err(error) => tracing::debug!(%error, "cannot close an open at the source"),
-                Ok(_) => {}
+                Err(error) => tracing::debug!(%error, "cannot close opens at the source"),
             }
         }
     });
+}
+
+fn close_ops(file: &SourceHandle, stateid: Stateid) -> [Op; 2] {
+    [wire::putfh(file), Op::Close(CloseArgs { seqid: 0, stateid })]
+}
+
+/// The number of CLOSEs that fit into a COMPOUND of the current session.
+fn closes_max(engine: &Engine) -> usize {
+    let room = |session: &Arc<Session>| (session.operations() / 2).min(session.request_room() / CLOSE_BYTES);
+    engine.session.borrow().as_ref().map_or(1, room).clamp(1, CLOSES_MAX)
 }
 
 /// Returns a delegation that the server granted although none was wanted.
