@@ -18,7 +18,7 @@ use crate::{
     state::fair_share::{Claim, Pool},
 };
 
-/// The budget of a node with little RAM. Its share for one export fills 10 Gbit/s at 80 ms.
+/// The budget of a node with little RAM. Its share for one export fills 10 Gbit/s at 70 ms.
 const BUDGET_DEFAULT: usize = 256 << 20;
 /// Room for several of the largest records.
 const BUDGET_MIN: usize = 64 << 20;
@@ -69,8 +69,13 @@ impl Default for Memory {
     }
 }
 
+/// The bytes that fit into a budget. The allocator rounds the buffer of a large call, or a chunk, up by a quarter.
+fn usable(budget: usize) -> usize {
+    budget / 5 * 4
+}
+
 fn for_calls(budget: usize) -> usize {
-    budget / 5 * 3
+    usable(budget) / 5 * 3
 }
 
 fn permits(bytes: usize) -> u32 {
@@ -142,7 +147,7 @@ impl Memory {
     }
 
     fn for_replies(&self) -> usize {
-        self.budget() - for_calls(self.budget())
+        usable(self.budget()) - for_calls(self.budget())
     }
 
     /// Whether each connection may queue only one reply.
