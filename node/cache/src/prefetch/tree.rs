@@ -38,8 +38,8 @@ pub(super) struct Walk {
     /// The directories to list, the most urgent first.
     frontier: VecDeque<Key>,
     visited: HashSet<Key>,
-    /// The directories that the user has entered.
-    entered: HashSet<Key>,
+    /// The directories that the user has entered, and whether that was for a listing.
+    entered: HashSet<(Key, bool)>,
     /// How many more directories may be listed.
     allowance: usize,
     /// The directories that were listed and that the user has not entered.
@@ -64,11 +64,11 @@ impl Walk {
         if self.entered.len() >= VISITED_MAX {
             self.entered.clear();
         }
-        let is_new = self.entered.insert(step.dir);
+        let is_new = !self.entered.contains(&(step.dir, true)) && self.entered.insert((step.dir, step.is_listing));
         let listings = match step {
-            Step { is_listing: true, .. } => LISTINGS_PER_LISTING,
-            // A program that searches a path list returns to the same directories, and walks nowhere.
+            // A search of a path list returns to the same directories, and so do the clients that run one job.
             Step { .. } if !is_new => 0,
+            Step { is_listing: true, .. } => LISTINGS_PER_LISTING,
             Step { is_predicted: false, .. } if self.unused >= UNUSED_MAX => 1,
             Step { .. } => LISTINGS_PER_SEARCH,
         };
@@ -116,8 +116,9 @@ mod tests {
     #[test]
     fn endless_tree_is_listed_only_within_the_users_credit() {
         let (mut walk, mut listed) = (Walk::new(Instant::now()), HashSet::new());
-        (0..10).for_each(|dir| {
-            walk.on_step(Step { dir: Key::from(dir), is_listing: true, is_predicted: false }, Instant::now())
+        // Fifty clients list the same ten directories.
+        (0..500).for_each(|step| {
+            walk.on_step(Step { dir: Key::from(step % 10), is_listing: true, is_predicted: false }, Instant::now())
         });
         walk.expect([Key::from(1), Key::from(1)].into_iter());
         while let due @ [_, ..] = &walk.take_due()[..] {
