@@ -206,7 +206,7 @@ pub struct ColdState {
     pub(crate) has_default_acl: Option<(CoarseTime, bool)>,
     /// The file has changed since this state was allocated, and within its current attribute timeout.
     has_changed: bool,
-    /// The dentries were carried across a mutation that the source did not report as atomic.
+    /// See [`FileState::may_hide_change`].
     pub(crate) may_hide_change: bool,
     /// The number of [`Retained`] pins.
     retainers: u32,
@@ -328,8 +328,8 @@ impl FileState {
         let now = match need {
             _ if self.carried_ms == 0 => now,
             Freshness::Now => now,
-            Freshness::Open => now + self.unproven_for(),
-            Freshness::Timeout | Freshness::Recent => now + self.carried_for(),
+            Freshness::Open if self.attributes.kind == FileKind::Directory && !self.may_hide_change() => now,
+            Freshness::Open | Freshness::Timeout | Freshness::Recent => now + self.carried_for(),
         };
         self.asked.is_some_and(|validated_at| self.would_be_fresh(validated_at, policy, need, now))
     }
@@ -338,10 +338,16 @@ impl FileState {
         Duration::from_millis(self.carried_ms.into())
     }
 
-    /// For how long the content has been carried across mutations behind which another machine's change may hide.
-    pub(crate) fn unproven_for(&self) -> Duration {
-        let is_proven = self.attributes.kind == FileKind::Directory && self.cold().is_none_or(|it| !it.may_hide_change);
-        if is_proven { Duration::ZERO } else { self.carried_for() }
+    /// Whether the dentries were carried across a mutation that the source did not report as atomic. Another machine's
+    /// change may then hide behind the current change attribute, and no revalidation will show it.
+    pub(crate) fn may_hide_change(&self) -> bool {
+        self.attributes.kind == FileKind::Directory && self.cold().is_some_and(|cold| cold.may_hide_change)
+    }
+
+    /// The change attribute for clients while [`FileState::may_hide_change`]. They must not cache names under the
+    /// source's, which remains when this node drops its dentries.
+    pub(crate) fn disguise(&self, change: u64) -> u64 {
+        change.wrapping_add(self.version_id() | 1)
     }
 
     /// Whether this node is writing the file: its last mutations have met no other change, and the source has returned
@@ -501,7 +507,11 @@ impl FileState {
                 }
                 Version::Tentative(_) if self.carried_ms > 0 => {
                     self.carried_ms = self.carried_until(stamp.at, policy).unwrap_or(0);
-                    if self.carried_ms == 0 {
+                    // No OPEN could use the dentries any more, nor those that are added to them.
+                    let is_outdated = policy.consistency == Consistency::CloseToOpen
+                        && self.may_hide_change()
+                        && self.carried_for() >= OPEN_VALIDITY;
+                    if self.carried_ms == 0 || is_outdated {
                         self.renew(nonce);
                     }
                 }

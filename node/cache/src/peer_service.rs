@@ -131,8 +131,8 @@ impl CachedSource {
             Grant::Once => Validity::Once,
             Grant::Refused(_) => return None,
         };
-        // Content that was carried across mutations is older than the attributes.
-        let carried = state.unproven_for();
+        // Data that was carried across mutations is older than the attributes. Peers get only dentries with proof.
+        let carried = if file.kind() == FileKind::Regular { state.carried_for() } else { Duration::ZERO };
         let age =
             state.asked.map_or(0, |validated_at| (now.saturating_duration_since(validated_at) + carried).as_millis());
         Some(AttributeGrant {
@@ -206,6 +206,7 @@ impl CachedSource {
     ) -> Result<LookupReply, SourceError> {
         let need = freshness_of(options);
         let dir = self.attributes.object(user, &dir).await?;
+        self.attributes.drop_unproven_names(&dir);
         let is_uncached = matches!(self.directories.resolve_name(user, &dir, name), CachedName::Uncached);
         if options.open && !is_uncached {
             self.attributes.revalidate(user, &dir, Freshness::Open).await?;
@@ -217,6 +218,13 @@ impl CachedSource {
             (found, dir_attributes.unwrap_or(before))
         } else {
             (self.lookup(user, &dir, name).await, before)
+        };
+        // A mutation may have ended meanwhile.
+        let (found, before) = if dir.state().may_hide_change() {
+            let (found, dir_attributes) = self.directories.fetch_name(user, &dir, name).await;
+            (found, dir_attributes.unwrap_or(before))
+        } else {
+            (found, before)
         };
         let key = match &found {
             Ok(file) => Some(file.key()),

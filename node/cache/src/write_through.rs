@@ -237,7 +237,7 @@ impl CachedSource {
         let created = self.context.remote.create(&for_client(user), &dir.id(), name, exclusive, set).await;
         let created = created.map_err(|error| self.attributes.mark_if_stale(dir, error))?;
         let file = self.admit_created(user, mutation, name, &created, stamp).await;
-        Ok((file, created.created, created.directory))
+        Ok((file, created.created, for_clients(dir, created.directory)))
     }
 
     /// Creates an object other than a regular file.
@@ -255,7 +255,7 @@ impl CachedSource {
         let created = self.context.remote.make(&for_client(user), &dir.id(), name, object, set).await;
         let created = created.map_err(|error| self.attributes.mark_if_stale(dir, error))?;
         let file = self.admit_created(user, mutation, name, &created, stamp).await;
-        Ok((file, created.directory))
+        Ok((file, for_clients(dir, created.directory)))
     }
 
     async fn admit_created(
@@ -310,7 +310,7 @@ impl CachedSource {
         self.end_directory(dir_mutation, &dir_change, &[(name, Some(file.key()))]);
         // The reply has no post-operation attributes for the file.
         file_mutation.end(None, None);
-        Ok(dir_change)
+        Ok(for_clients(dir, dir_change))
     }
 
     /// Removes a name. With `silly_rename` the file is silly-renamed instead, and removed when the [`SillyRename`] is
@@ -341,7 +341,7 @@ impl CachedSource {
             // The object may have other links, so it is invalidated but not marked as gone.
             file_mutation.end(None, None);
         }
-        Ok((dir_change, None))
+        Ok((for_clients(dir, dir_change), None))
     }
 
     fn before_unlink(&self, file: Option<&CachedFile>) {
@@ -387,7 +387,8 @@ impl CachedSource {
         }
         self.before_unlink(replaced.as_deref());
         let moved = self.cached_object(from, old);
-        let existing = moved.as_ref().filter(|_| self.has_current_dentries(from)).map(|file| file.id());
+        let is_proven = self.has_current_dentries(from) && !from.state().may_hide_change();
+        let existing = moved.as_ref().filter(|_| is_proven).map(|file| file.id());
         let same_directory = Arc::ptr_eq(from, to);
         let from_mutation = Mutation::begin(self, from);
         let to_mutation = (!same_directory).then(|| Mutation::begin(self, to));
@@ -421,7 +422,7 @@ impl CachedSource {
             self.end_directory(to_mutation, &to_change, &[]);
         }
         file_mutations.into_iter().flatten().for_each(|mutation| mutation.end(None, None));
-        Ok((from_change, to_change, silly))
+        Ok((for_clients(from, from_change), for_clients(to, to_change), silly))
     }
 
     /// Allocates space, or deallocates it if `punch` is set.
@@ -567,6 +568,12 @@ impl CachedSource {
         let wcc = self.context.remote.xattr_remove(&for_client(user), &file.id(), name).await;
         self.end_attributes(mutation, wcc, file.kind() != FileKind::Directory)
     }
+}
+
+/// A directory's change, with the change attribute that clients get from GETATTR.
+fn for_clients(dir: &CachedFile, change: DirectoryChange) -> DirectoryChange {
+    let state = dir.state();
+    if state.may_hide_change() { DirectoryChange { after: state.disguise(change.after), ..change } } else { change }
 }
 
 /// Builds a chunk of `length` bytes with `part` at offset `at`; `None` if the rest of the chunk is not cached. `new`

@@ -186,7 +186,7 @@ impl AttributeCache {
     }
 
     /// Drops the content of a tentative version if this node may have missed a mutation that left the attributes
-    /// unchanged: before it became the file owner, or through another filehandle.
+    /// unchanged: before it became the file owner, through another filehandle, or behind one of its own.
     pub(crate) fn renew_if_missed(&self, file: &CachedFile, state: &mut file::FileState) {
         if state.version.is_stable() {
             return;
@@ -194,7 +194,16 @@ impl AttributeCache {
         let owned_since = self.context.ownership.owned_since(file.cluster_key());
         if owned_since.is_some_and(|since| state.asked.is_none_or(|validated_at| validated_at < since))
             || state.requested_at().is_some_and(|at| self.horizons.is_mutated_since(&state.attributes, at))
+            || state.may_hide_change() && self.is_expired(state)
         {
+            state.renew(self.next_nonce());
+        }
+    }
+
+    /// Drops the dentries that may hide a change. A peer would cache them under the source's change attribute.
+    pub(crate) fn drop_unproven_names(&self, dir: &CachedFile) {
+        let mut state = dir.state();
+        if state.may_hide_change() && !state.version.is_stable() {
             state.renew(self.next_nonce());
         }
     }

@@ -53,6 +53,9 @@ impl AttributeCache {
     pub(crate) fn client_attributes(&self, state: &FileState, attributes: FileAttributes) -> FileAttributes {
         /// Half of the shortest clock tick, so that the values of different ticks never collide.
         const CHANGE_OFFSETS: u64 = 500_000;
+        if state.may_hide_change() {
+            return FileAttributes { change: state.disguise(attributes.change), ..attributes };
+        }
         if !self.context.is_nfs3 || state.version.is_stable() {
             return attributes;
         }

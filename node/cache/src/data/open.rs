@@ -83,10 +83,15 @@ impl DataCache {
         stale: StalePolicy,
         began: Instant,
     ) -> Result<(), SourceError> {
-        // An append at an outdated size would overwrite data, which no attribute timeout may allow.
+        // An append at an outdated size would overwrite data, which no attribute timeout may allow. A series of appends
+        // relies on the reply to the previous one for as long as the default policy does.
+        let continues_writing = || {
+            let state = file.state();
+            state.is_being_written(began) && self.attributes.is_coherent(file, &state)
+        };
         if stale == StalePolicy::Refuse
             && self.context.policy().consistency == Consistency::Scratch
-            && !file.state().is_being_written(began)
+            && !continues_writing()
         {
             return self.attributes.access_at_source(user, file).await.map(drop);
         }

@@ -178,7 +178,7 @@ impl DirectoryCache {
         self.context.ownership.is_owner(dir.cluster_key())
     }
 
-    async fn fetch_name(
+    pub(crate) async fn fetch_name(
         &self,
         user: &Credentials,
         dir: &Arc<CachedFile>,

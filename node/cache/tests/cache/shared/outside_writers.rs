@@ -168,3 +168,18 @@ async fn report_that_is_lost_is_repeated() {
         assert_all_nodes_serve(&cluster, &name, b"new and longer").await;
     }
 }
+
+#[apply(in_virtual_time)]
+async fn change_behind_a_nodes_mutation_is_hidden_from_no_other_node() {
+    for remover in 1..=3 {
+        let cluster = cluster_with(Consistency::Scratch, b"data").await;
+        cluster.upstream.is_not_atomic.store(true, Ordering::Relaxed);
+        let (node, names) = (cluster.node(remover), names().collect::<Vec<_>>());
+        *cluster.upstream.concurrent_rename.lock().unwrap() = Some((names[0].clone().leak(), "moved"));
+        node.cached.remove(&superuser(), &node.root, names[1].as_bytes(), false).await.unwrap();
+        for other in (1..=3).filter(|other| *other != remover).map(|other| cluster.node(other)) {
+            let found = other.cached.lookup(&superuser(), &other.root, names[0].as_bytes()).await;
+            assert!(found.is_err(), "{:?} after a removal at node {remover}", other.id);
+        }
+    }
+}

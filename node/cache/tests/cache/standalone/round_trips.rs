@@ -67,10 +67,38 @@ async fn change_behind_a_mutation_is_visible_within_the_policy_however_many_foll
     *bench.upstream.concurrent_rename.lock().unwrap() = Some(("9", "moved"));
     let file = bench.lookup("9").await.unwrap();
     remove(&bench, "0").await;
-    sleep(Duration::from_secs(1)).await;
+    sleep(Duration::from_millis(1100)).await;
     remove(&bench, "1").await;
     bench.cached.refresh_to_open(&superuser(), &file).await.unwrap();
     assert_eq!(bench.open("9").await.err(), MISSING, "close-to-open");
+}
+
+/// A client keeps its names for as long as the directory's change attribute stays the same.
+#[apply(in_virtual_time)]
+async fn change_attribute_changes_when_an_expiry_reveals_a_hidden_change() {
+    let bench = bench(Consistency::Scratch).await;
+    *bench.upstream.concurrent_rename.lock().unwrap() = Some(("9", "moved"));
+    let change = async || bench.cached.attributes(&superuser(), &bench.root).await.unwrap().change;
+    let (removal, _) = bench.cached.remove(&superuser(), &bench.root, b"0", false).await.unwrap();
+    assert!(bench.lookup("9").await.is_ok() && change().await == removal.after);
+    sleep(Duration::from_millis(1)).await;
+    bench.cached.expire_metadata();
+    sleep(Duration::from_millis(1)).await;
+    assert_eq!(bench.lookup("9").await.err(), MISSING);
+    assert_ne!(change().await, removal.after);
+}
+
+#[apply(in_virtual_time)]
+async fn opens_in_a_busy_directory_still_share_a_revalidation() {
+    let bench = bench(Consistency::CloseToOpen).await;
+    for number in 0..4 {
+        remove(&bench, &number.to_string()).await;
+        sleep(Duration::from_millis(1500)).await;
+        bench.open("9").await.unwrap();
+        bench.upstream.take_calls();
+        bench.open("9").await.unwrap();
+        assert_eq!(bench.calls(), 0, "after removal {number}");
+    }
 }
 
 #[apply(in_virtual_time)]
@@ -91,7 +119,7 @@ async fn appends_in_quick_succession_cost_one_call_each_under_read_mostly() {
         append(at).await;
     }
     assert_eq!(upstream.take_calls(), [("write", 19)].into());
-    sleep(Duration::from_secs(1)).await;
+    sleep(Duration::from_millis(1100)).await;
     append(20).await;
     assert_eq!(upstream.take_calls(), [("lookup_attributes", 1), ("write", 1)].into());
 }
