@@ -220,7 +220,8 @@ impl CachedSource {
             (self.lookup(user, &dir, name).await, before)
         };
         // A mutation may have ended meanwhile.
-        let (found, before) = if dir.state().may_hide_change() {
+        let is_fetched_again = dir.state().may_hide_change();
+        let (found, before) = if is_fetched_again {
             let (found, dir_attributes) = self.directories.fetch_name(user, &dir, name).await;
             (found, dir_attributes.unwrap_or(before))
         } else {
@@ -234,7 +235,9 @@ impl CachedSource {
         // The grant is sent only if the granted version of the directory has exactly this dentry.
         let grant = self.grant(peer, number, &dir, need).filter(|grant| {
             let state = dir.state();
-            state.version_id() == grant.content && state.name(name) == Some(key)
+            state.version_id() == grant.content
+                && state.name(name) == Some(key)
+                && (is_fetched_again || !state.may_hide_change())
         });
         let directory = grant.unwrap_or_else(|| AttributeGrant::unverified(before));
         let object = found.map(|file| {

@@ -19,6 +19,7 @@ use forebay_meta::{
 };
 use parking_lot::Mutex;
 use tokio::{net::TcpListener, runtime::Handle};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
     address,
@@ -162,7 +163,7 @@ impl Host for Machine {
         let connect = move |peer: &Peer| Ok(channels.raft_channel(&leases, NodeId(peer.id), peer.address.parse().ok()));
         let (data_dir, node) = (self.data_dir.clone(), identity.node);
         let open = async move { MetadataStore::member(&data_dir, node, Grpc::new(Arc::new(connect))).await };
-        let metadata = self.leases.handle().spawn(open).await??;
+        let metadata = AbortOnDropHandle::new(self.leases.handle().spawn(open)).await??;
         listener.become_node_with(identity, Arc::new(metadata.group().clone()), Some(&self.leases))?;
         Ok((metadata, client, listener.handlers().clone()))
     }

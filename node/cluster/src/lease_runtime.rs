@@ -22,6 +22,8 @@ use tokio::{
 const STUCK_AFTER: Duration = Duration::from_secs(5);
 /// Checks within that time.
 const CHECKS: u32 = 20;
+/// One may be blocked in a write to the metadata store.
+const THREADS_MIN: usize = 2;
 /// The leader of 500 nodes needs more than one core.
 const THREADS_MAX: usize = 4;
 
@@ -46,7 +48,7 @@ impl LeaseRuntime {
     /// Starts the threads. They watch the caller's runtime.
     pub(crate) fn start() -> io::Result<Self> {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-        Self::start_with((cpus / 2).clamp(1, THREADS_MAX), STUCK_AFTER)
+        Self::start_with((cpus / 2).clamp(THREADS_MIN, THREADS_MAX), STUCK_AFTER)
     }
 
     fn start_with(threads: usize, stuck_after: Duration) -> io::Result<Self> {

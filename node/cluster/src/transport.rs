@@ -498,8 +498,8 @@ pub struct ControlChannels {
     find: AddressLookup,
     /// By node, and by whether the lease threads use it.
     channels: Mutex<HashMap<(NodeId, bool), (SocketAddr, Channel)>>,
-    /// The time of the last failure to connect, by node.
-    down: Mutex<HashMap<NodeId, Instant>>,
+    /// The time of the last failure to connect, with the same keys.
+    down: Mutex<HashMap<(NodeId, bool), Instant>>,
 }
 
 impl ControlChannels {
@@ -546,12 +546,13 @@ impl ControlChannels {
     }
 
     fn cached_channel(&self, node: NodeId) -> Result<Channel, CallError> {
-        let is_down = self.down.lock().get(&node).is_some_and(|since| since.elapsed() < DOWN_BACKOFF);
+        let is_for_leases = LeaseRuntime::is_current();
+        let is_down = self.down.lock().get(&(node, is_for_leases)).is_some_and(|since| since.elapsed() < DOWN_BACKOFF);
         if is_down {
             return Err(CallError::NotSent(format!("node {} was recently unreachable", node.0)));
         }
         let address = (self.find)(node).ok_or_else(|| CallError::NotSent(format!("node {} is unknown", node.0)))?;
-        let (mut channels, is_for_leases) = (self.channels.lock(), LeaseRuntime::is_current());
+        let mut channels = self.channels.lock();
         match channels.get(&(node, is_for_leases)) {
             Some((cached, channel)) if *cached == address => Ok(channel.clone()),
             _ => {
@@ -610,13 +611,13 @@ impl ControlChannels {
         let response = response.map_err(|_| CallError::Unknown("timed out".into()))?;
         match response {
             Ok(response) => {
-                self.down.lock().remove(&to);
+                self.down.lock().remove(&(to, LeaseRuntime::is_current()));
                 Ok(response.into_inner().payload)
             }
             Err(status) => {
                 let error = call_error(&status);
                 if matches!(error, CallError::NotSent(_)) && status.code() == Code::Unavailable {
-                    self.down.lock().insert(to, Instant::now());
+                    self.down.lock().insert((to, LeaseRuntime::is_current()), Instant::now());
                 }
                 Err(error)
             }

@@ -42,7 +42,7 @@ async fn open_at_the_source_ends_as_soon_as_the_file_is_closed_and_unlinked() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn released_opens_are_closed_together_also_behind_one_that_fails() {
     use forebay_node::source::remote::RemoteSource;
 

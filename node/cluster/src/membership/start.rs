@@ -212,7 +212,7 @@ impl Cluster {
         cluster.run(leader.clone().run_supervision());
         cluster.run(leader.run_voter_loop());
         cluster.run(search.run());
-        cluster.run(vitals.probe_peers(ThisNode::clone(&cluster), peers.clone()));
+        cluster.run_for_leases(vitals.probe_peers(ThisNode::clone(&cluster), peers.clone()));
         cluster.run_for_leases(node.clone().run_heartbeats(lease, serving));
         cluster.run(node.refresh_view(view, peers));
         tracing::info!(cluster = cluster.name, node = me.0, epoch, "joined the cluster");

@@ -45,7 +45,7 @@ const IDLE_SWEEP: Duration = Duration::from_secs(3);
 /// Maximum concurrent reclaims after a server restart.
 const RECLAIMS_MAX: usize = 32;
 /// Maximum concurrent COMPOUNDs of CLOSEs, and the CLOSEs in each.
-const CLOSERS_MAX: usize = 4;
+const CLOSERS_MAX: usize = 8;
 const CLOSES_MAX: usize = 24;
 /// The arguments of PUTFH and CLOSE.
 const CLOSE_BYTES: usize = 8 + SOURCE_HANDLE_MAX + 24;
