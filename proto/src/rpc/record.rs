@@ -65,6 +65,13 @@ impl RecordReader {
         Ok(None)
     }
 
+    /// An upper bound of the next record's size, once its first marker has arrived.
+    pub fn size_bound(&self, input: &[u8]) -> Option<usize> {
+        let marker = u32::from_be_bytes(*input.first_chunk()?);
+        let is_whole = marker & LAST_FRAGMENT != 0 && !self.in_record();
+        Some(if is_whole { (marker & !LAST_FRAGMENT).min(self.max) } else { self.max } as usize)
+    }
+
     /// Whether a multi-fragment record is partly received.
     pub fn in_record(&self) -> bool {
         self.fragments > 0

@@ -3,7 +3,7 @@
 use std::{future::pending, pin::pin, time::Duration};
 
 use bytes::BytesMut;
-use forebay_proto::{limits::RECORD_MAX, rpc::RecordReader};
+use forebay_proto::rpc::RecordReader;
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -18,7 +18,6 @@ const RECEIVE_MAX: Duration = Duration::from_secs(2);
 /// A call that another node has not answered within this time loses its reservation. That node has admitted it within an
 /// export's share, which this one cannot see, so the calls for a hung source could otherwise take all memory here.
 const RELAYED_MAX: Duration = Duration::from_secs(2);
-const LAST_FRAGMENT: u32 = 1 << 31;
 
 #[derive(Default)]
 pub(super) enum Intake {
@@ -41,7 +40,7 @@ impl Intake {
         input: &mut BytesMut,
     ) -> bool {
         if matches!(self, Self::Unreserved)
-            && let Some(bytes) = record_size(records, input).filter(|bytes| *bytes > UNRESERVED_MAX)
+            && let Some(bytes) = records.size_bound(input).filter(|bytes| *bytes > UNRESERVED_MAX)
         {
             *self = match memory.reserve(load.destination(), bytes) {
                 Ok(reservation) => Self::Reserved(reservation, Instant::now() + RECEIVE_MAX),
@@ -93,13 +92,6 @@ pub(super) async fn holding<T>(
         }
     }
     call.await
-}
-
-/// An upper bound of the next record's size, once its first marker has arrived.
-fn record_size(records: &RecordReader, input: &[u8]) -> Option<usize> {
-    let marker = u32::from_be_bytes(*input.first_chunk()?);
-    let is_whole = marker & LAST_FRAGMENT != 0 && !records.in_record();
-    Some(if is_whole { (marker & !LAST_FRAGMENT).min(RECORD_MAX) } else { RECORD_MAX } as usize)
 }
 
 /// Moves unparsed input to a buffer of its own, so that it does not keep that of an earlier record allocated.
