@@ -19,6 +19,31 @@ pub struct ChunkKey {
     pub index: u32,
 }
 
+impl ChunkKey {
+    /// A hash that is the same in every process and release.
+    pub(crate) fn digest(&self, seed: u64) -> u64 {
+        let mut bytes = [0_u8; 28];
+        bytes[..16].copy_from_slice(&self.file.to_le_bytes());
+        bytes[16..24].copy_from_slice(&self.version.to_le_bytes());
+        bytes[24..].copy_from_slice(&self.index.to_le_bytes());
+        xxhash_rust::xxh3::xxh3_64_with_seed(&bytes, seed)
+    }
+}
+
+/// Why a chunk was fetched, which decides what it may evict.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Fill {
+    /// For an operator. The chunk is always written, and counts as reused.
+    Warm,
+    /// For a client. A full or slow store may decline the chunk.
+    Read,
+    /// Ahead of a sequential or strided reader.
+    Stream,
+    /// By any other prediction.
+    Guess,
+}
+
 /// How a chunk is to be cached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Placement {

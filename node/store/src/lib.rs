@@ -5,36 +5,47 @@
 //! Invariants:
 //!
 //! * A lookup returns the content last stored under the key. All data from the device is verified by checksum.
-//! * While the device is healthy no queued write is dropped: insertions wait when the queue is full.
-//! * The RAM tier stays within its capacity. The write queue has a separate bound.
+//! * While the device is healthy no queued write is dropped. [`Cache::insert`] waits when the queue is full.
+//! * The RAM tier stays within its capacity. The write queues and the unread chunks have separate bounds.
 //!
-//! Device reads run on blocking threads, at most [`CONCURRENT_READS_MAX`] at a time. With O_DIRECT a read is one
-//! blocking system call, so threads are cheap, and the thread handoff is negligible for a chunk. A single thread
-//! appends to the log.
+//! Device reads run on blocking threads, at most [`CONCURRENT_READS_MAX`] at a time for each store. With O_DIRECT a
+//! read is one blocking system call, so threads are cheap, and the thread handoff is negligible for a chunk. A single
+//! thread appends to each log.
 
-use std::{collections::HashMap, sync::Arc, thread::JoinHandle, time::Duration};
+use std::{collections::HashMap, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use forebay_telemetry::metrics::Count;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 
 mod compat;
+mod epochs;
 pub mod key;
 pub mod metrics;
 pub mod ram;
 pub mod store;
+mod stores;
 #[cfg(test)]
 mod tests;
+mod unread;
 
-pub use key::{CHUNK_MAX, ChunkKey, Placement, Present, Removed, ResidentChunk, Tier};
+pub use key::{CHUNK_MAX, ChunkKey, Fill, Placement, Present, Removed, ResidentChunk, Tier};
 use metrics::CacheMetrics;
-use ram::Ram;
-use store::{Limits, Store, writer::Opener};
+use ram::{Evicted, Notice, Ram};
+use store::{
+    Limits,
+    forecast::{Forecaster, Sample, Totals},
+    index::Uses,
+    open::STRIDE,
+    writer::Opener,
+};
 pub use store::{
     PinLimit, Unavailable,
+    forecast::{FORECAST_SIZES, Forecast},
     index::ExportUsage,
     open::{OpenError, StoreOptions},
 };
+use stores::{Common, Stores};
 
 #[doc(hidden)]
 pub use crate::compat::root::*;
@@ -43,6 +54,8 @@ pub use crate::compat::root::*;
 pub const CONCURRENT_READS_MAX: usize = 64;
 /// Default size of the write queue in bytes.
 pub const QUEUE_BYTES: u64 = 64 << 20;
+/// The devices divide the write queue, but none gets less than this.
+const QUEUE_SHARE_MIN: u64 = 8 << 20;
 /// Upper bound on the interval between attempts to reopen a failed store. The writer caps the interval at 10 s.
 pub const RETRY: Duration = Duration::from_secs(30);
 
@@ -108,10 +121,14 @@ pub struct Stats {
 #[derive(Debug)]
 pub struct Cache {
     ram: Arc<Ram>,
-    store: Option<Arc<Store>>,
+    stores: Stores,
     metrics: Arc<CacheMetrics>,
-    reads: Arc<Semaphore>,
-    writer: Mutex<Option<JoinHandle<()>>>,
+    forecaster: Mutex<Forecaster>,
+    /// The bytes that clients have read.
+    served: Count,
+    /// The part of those that bypassed the cache.
+    bypassed: Count,
+    clock: fn() -> u64,
 }
 
 fn wall_clock() -> u64 {
@@ -124,11 +141,35 @@ impl Cache {
     /// # Errors
     /// The store cannot be opened. The caller can fall back to [`CacheOptions::ram`].
     pub fn open(options: CacheOptions) -> Result<Arc<Self>, OpenError> {
-        let opener: Option<Opener> = options.store.clone().map(|store| {
-            let open = move |fresh| store::open::open(&store, fresh, wall_clock());
-            Box::new(open) as Opener
-        });
-        Self::open_with(&options, opener, wall_clock, RETRY)
+        let (cache, mut errors) = Self::open_devices(&options, &[]);
+        errors.pop().map_or(Ok(cache), Err)
+    }
+
+    /// Like [`Cache::open`], with stores on further devices. The cache uses those that can be opened, and the errors
+    /// of the others are returned. A large store is used once it has recovered.
+    pub fn open_devices(options: &CacheOptions, further: &[StoreOptions]) -> (Arc<Self>, Vec<OpenError>) {
+        let devices: Vec<_> = options.store.iter().chain(further).cloned().collect();
+        Self::build(options, devices.len(), (wall_clock, RETRY), |common| Stores::open(&devices, STRIDE, common))
+    }
+
+    fn build(
+        options: &CacheOptions,
+        devices: usize,
+        (clock, retry): (fn() -> u64, Duration),
+        open: impl FnOnce(&Common) -> (Stores, Vec<OpenError>),
+    ) -> (Arc<Self>, Vec<OpenError>) {
+        let metrics = Arc::new(CacheMetrics::default());
+        metrics.ram.capacity.set(options.ram_bytes as f64);
+        let queue_bytes = (options.queue_bytes / devices.max(1) as u64).max(options.queue_bytes.min(QUEUE_SHARE_MIN));
+        let limits = Limits { queue_bytes, quotas: options.quotas.clone(), clock, retry };
+        let common = Common { limits, ram: Arc::new(Ram::new(options.ram_bytes, clock)), metrics };
+        let (stores, errors) = open(&common);
+        let forecaster = Mutex::new(Forecaster::new(Totals { seconds: clock(), ..Totals::default() }));
+        let [served, bypassed] = [(); 2].map(|()| Count::new(::metrics::Counter::noop()));
+        (
+            Arc::new(Self { ram: common.ram, stores, metrics: common.metrics, forecaster, served, bypassed, clock }),
+            errors,
+        )
     }
 
     /// Like [`Cache::open`], with a custom store opener, clock and health check interval.
@@ -141,24 +182,79 @@ impl Cache {
         clock: fn() -> u64,
         retry: Duration,
     ) -> Result<Arc<Self>, OpenError> {
-        let metrics = Arc::new(CacheMetrics::default());
-        let ram = Arc::new(Ram::new(options.ram_bytes, clock));
-        metrics.ram.capacity.set(options.ram_bytes as f64);
-        let (mut store, mut writer) = (None, None);
-        if let Some(opener) = opener {
-            let limits = Limits { queue_bytes: options.queue_bytes, quotas: options.quotas.clone(), clock, retry };
-            let (started, thread) = Store::start(opener, limits, Arc::clone(&ram), Arc::clone(&metrics))?;
-            (store, writer) = (Some(started), Some(thread));
-        }
-        let reads = Arc::new(Semaphore::new(CONCURRENT_READS_MAX));
-        Ok(Arc::new(Self { ram, store, metrics, reads, writer: Mutex::new(writer) }))
+        let open = |common: &Common| Stores::open_with(opener.into_iter().collect(), common);
+        let (cache, mut errors) = Self::build(options, 1, (clock, retry), open);
+        errors.pop().map_or(Ok(cache), Err)
     }
 
     /// Returns the chunk if it is in RAM, without copying it.
     pub fn ram(&self, key: &ChunkKey) -> Option<Bytes> {
-        let bytes = self.ram.find(key)?;
+        let bytes = self.read_ram(key)?;
         self.metrics.hits_ram.increment(1);
         Some(bytes)
+    }
+
+    /// Records that a client has received a prefetched chunk without looking it up.
+    pub fn note_read(&self, key: &ChunkKey) {
+        if self.ram.is_unread(key) {
+            self.read_ram(key);
+        }
+    }
+
+    fn read_ram(&self, key: &ChunkKey) -> Option<Bytes> {
+        let (bytes, notice) = self.ram.read(key)?;
+        match notice {
+            Notice::Nothing => {}
+            Notice::Reused => {
+                self.record_read(key);
+                self.sample(key, bytes.len()).into_iter().for_each(|it| self.forecaster.lock().record_reuse(it));
+            }
+            Notice::FirstRead(placement, evicted) => {
+                self.finish_eviction(evicted);
+                if let Some(store) = placement.durable.then(|| self.stores.home(key)).flatten() {
+                    self.record_request(key, bytes.len());
+                    store.offer_now(*key, bytes.clone(), placement);
+                }
+            }
+        }
+        Some(bytes)
+    }
+
+    fn record_read(&self, key: &ChunkKey) {
+        self.stores.in_order(key).into_iter().find(|store| store.record_read(key));
+    }
+
+    fn sample(&self, key: &ChunkKey, length: usize) -> Option<Sample> {
+        Sample::of(key, length, self.ram.epochs.capacity())
+    }
+
+    fn record_request(&self, key: &ChunkKey, length: usize) {
+        if let Some(sample) = self.sample(key, length) {
+            self.forecaster.lock().record_request(sample, || self.totals());
+        }
+    }
+
+    /// Records bytes that a client has read, from any tier.
+    pub fn note_served(&self, bytes: u64) {
+        self.served.increment(bytes);
+    }
+
+    /// Records bytes that were read from the source without being cached.
+    pub fn note_bypassed(&self, bytes: u64) {
+        self.bypassed.increment(bytes);
+    }
+
+    /// The misses that stores of other sizes would have had.
+    pub fn forecast(&self) -> Forecast {
+        self.forecaster.lock().forecast(self.ram.epochs.capacity(), self.totals())
+    }
+
+    fn totals(&self) -> Totals {
+        Totals { seconds: (self.clock)(), served: self.served.sum(), bypassed: self.bypassed.sum() }
+    }
+
+    fn finish_eviction(&self, evicted: Evicted) {
+        self.metrics.evicted_ram.increment(self.ram.finish_eviction(evicted));
     }
 
     /// Records that `part` of a chunk in RAM is sent to a socket. A frequently sent chunk is moved to frozen pages,
@@ -173,9 +269,10 @@ impl Cache {
 
     /// Returns the chunk from RAM, or else reads it from the device and promotes it to RAM.
     pub async fn get(self: &Arc<Self>, key: &ChunkKey) -> Option<(Bytes, Tier)> {
-        let found = match self.ram.find(key) {
+        let found = match self.read_ram(key) {
             Some(bytes) => Some((bytes, Tier::Ram)),
-            None => self.get_from_store(key).await,
+            // The read may have been shared with read-ahead.
+            None => self.get_from_stores(key, Fill::Read).await.inspect(|_| self.note_read(key)),
         };
         match found {
             Some((_, Tier::Ram)) => self.metrics.hits_ram.increment(1),
@@ -185,23 +282,38 @@ impl Cache {
         found
     }
 
-    async fn get_from_store(&self, key: &ChunkKey) -> Option<(Bytes, Tier)> {
-        let store = Arc::clone(self.store.as_ref()?);
-        match store.in_memory(key) {
-            Ok(found) => found.map(|bytes| (bytes, Tier::Ram)),
-            Err(store::OnDevice) => {
-                let (reader, key) = (Arc::clone(&store), *key);
-                let read = async {
-                    let permit = Arc::clone(&self.reads).acquire_owned().await.ok()?;
-                    let read = move || {
-                        let _permit = permit;
-                        reader.read(&key)
-                    };
-                    // A join error means that the runtime is shutting down or the read panicked. Both count as a miss.
-                    tokio::task::spawn_blocking(read).await.ok()?
-                };
-                store.unless_stalled(read).await?
+    async fn get_from_stores(&self, key: &ChunkKey, fill: Fill) -> Option<(Bytes, Tier)> {
+        for store in self.stores.in_order(key) {
+            if let Some(found) = store.get(*key, fill).await {
+                if found.1 == Tier::Nvme {
+                    self.record_request(key, found.0.len());
+                }
+                return Some(found);
             }
+        }
+        None
+    }
+
+    /// Reads a small range of a chunk from the device, and does not promote the chunk. `None` if the chunk is in RAM, is
+    /// missing, or must be read whole with [`Cache::get`].
+    pub async fn get_part(&self, key: &ChunkKey, range: Range<usize>) -> Option<Bytes> {
+        if self.ram.contains(key) {
+            return None;
+        }
+        for store in self.stores.in_order(key) {
+            if let Some(part) = store.get_part(*key, range.clone()).await {
+                self.metrics.hits_nvme.increment(1);
+                return Some(part);
+            }
+        }
+        None
+    }
+
+    /// Reads a chunk from the device into RAM, ahead of a stream.
+    pub async fn read_ahead(&self, key: &ChunkKey) {
+        let fill = if self.ram.is_full() { Fill::Stream } else { Fill::Read };
+        if let Some((_, Tier::Nvme)) = self.get_from_stores(key, fill).await {
+            self.metrics.hits_nvme.increment(1);
         }
     }
 
@@ -210,7 +322,58 @@ impl Cache {
         if self.ram.contains(key) {
             return Some(Tier::Ram);
         }
-        self.store.as_ref()?.contains(key)
+        self.stores.running().find_map(|store| store.contains(key))
+    }
+
+    /// Whether new chunks displace others from the cache as a whole.
+    pub fn is_full(&self) -> bool {
+        if self.stores.is_empty() { self.ram.is_full() } else { self.stores.running().any(|store| store.is_full()) }
+    }
+
+    /// Whether a chunk that enters RAM may displace another.
+    pub fn is_ram_full(&self) -> bool {
+        self.ram.is_full()
+    }
+
+    /// Whether a chunk that is prefetched now, after `coming` bytes, can be expected to stay until it is read.
+    pub fn has_room_for(&self, fill: Fill, coming: u64) -> bool {
+        self.ram.has_room_for(fill, coming) || !self.stores.is_empty() && !self.is_full()
+    }
+
+    /// As [`Cache::has_room_for`], for [`Cache::read_ahead`].
+    pub fn may_read_ahead(&self) -> bool {
+        self.ram.has_room_for(Fill::Stream, 0)
+    }
+
+    /// Whether the stores can take a copy of another node's chunk that will not soon cost them one of their own.
+    pub fn has_spare_room(&self) -> bool {
+        self.stores.running().all(|store| store.has_spare_room())
+    }
+
+    /// Caches a fetched chunk, as far as its reason justifies. Only [`Fill::Warm`] waits long for a device.
+    ///
+    /// The key must not have been used for different content.
+    pub async fn admit(&self, key: ChunkKey, bytes: Bytes, placement: Placement, fill: Fill) {
+        if fill == Fill::Warm {
+            // A chunk beyond the pin limit is reported when its file is pinned again.
+            let _ = self.insert(key, bytes, placement).await;
+            return;
+        }
+        let home = (placement.durable && bytes.len() <= CHUNK_MAX).then(|| self.stores.home(&key)).flatten();
+        let uses = if fill == Fill::Read { Uses::One } else { Uses::None };
+        // A prefetched chunk enters a full tier at its first read.
+        let is_postponed = fill != Fill::Read && home.is_some_and(|store| store.is_full());
+        let fill = if is_postponed || self.ram.is_full() { fill } else { Fill::Read };
+        self.finish_eviction(self.ram.place(
+            key,
+            bytes.clone(),
+            Placement { durable: is_postponed, ..placement },
+            fill,
+        ));
+        if let Some(store) = home.filter(|_| !is_postponed) {
+            self.record_request(&key, bytes.len());
+            store.offer(key, bytes, placement, uses).await;
+        }
     }
 
     /// Inserts a chunk into RAM and, if it is durable, queues it for the device. Waits while the write queue is full.
@@ -220,45 +383,47 @@ impl Cache {
     /// # Errors
     /// The pin limit is reached. The chunk is cached, but not pinned.
     pub async fn insert(&self, key: ChunkKey, bytes: Bytes, placement: Placement) -> Result<(), PinLimit> {
-        match &self.store {
-            Some(store) if placement.durable && bytes.len() <= CHUNK_MAX => store.insert(key, bytes, placement).await,
-            _ => {
-                let evicted = self.ram.insert(key, bytes, placement.expires);
-                self.metrics.evicted_ram.increment(self.ram.finish_eviction(evicted));
-                Ok(())
+        if placement.durable && bytes.len() <= CHUNK_MAX {
+            self.stores.all().await;
+            if let Some(store) = self.stores.home(&key) {
+                self.record_request(&key, bytes.len());
+                return store.insert(key, bytes, placement).await;
             }
         }
+        self.finish_eviction(self.ram.insert(key, bytes, placement.expires));
+        Ok(())
     }
 
     /// Replaces a chunk's content after a write-through. On return RAM has the new content, and the old content is
     /// durably removed from the device. Costs a device sync if the device may have the old content.
     pub async fn replace_in_ram(&self, key: ChunkKey, bytes: Bytes, placement: Placement) {
-        match &self.store {
-            Some(store) => store.replace_in_ram(key, bytes, placement).await,
-            None => {
-                let evicted = self.ram.insert(key, bytes, placement.expires);
-                self.metrics.evicted_ram.increment(self.ram.finish_eviction(evicted));
-            }
+        for store in self.stores.all().await {
+            store.replace_in_ram(key, bytes.clone(), placement).await;
         }
+        self.finish_eviction(self.ram.insert(key, bytes, placement.expires));
     }
 
     /// Removes a chunk. The removal is durable after the next [`Cache::flush`].
     pub async fn remove(&self, key: &ChunkKey) -> Removed {
-        match &self.store {
-            Some(store) => store.remove(key).await,
-            None => self.ram.remove(key).map_or(Removed::default(), |bytes| Removed { chunks: 1, bytes }),
+        let mut removed = self.ram.remove(key).map_or(Removed::default(), |bytes| Removed { chunks: 1, bytes });
+        for store in self.stores.all().await {
+            removed = std::cmp::max_by_key(removed, store.remove(key).await, |removed| removed.chunks);
         }
+        removed
     }
 
     /// Removes all chunks of all versions of a file, like [`Cache::remove`], and unpins the file.
     pub async fn remove_file(&self, file: u128) -> Removed {
-        match &self.store {
-            Some(store) => store.remove_file(file).await,
-            None => {
-                let removed = self.ram.remove_file(file);
-                Removed { chunks: removed.len() as u64, bytes: removed.iter().map(|(_, bytes)| bytes).sum() }
-            }
+        let mut chunks: HashMap<_, _> = self.ram.remove_file(file).into_iter().collect();
+        for store in self.stores.all().await {
+            chunks.extend(store.take_file(file).await);
         }
+        Removed { chunks: chunks.len() as u64, bytes: chunks.values().sum() }
+    }
+
+    /// Removes the stored chunks of a file's other versions, pinned or not.
+    pub fn supersede(&self, file: u128, version: u64) {
+        self.stores.running().for_each(|store| store.supersede(file, version));
     }
 
     /// Pins or unpins a file's present and future chunks on the device. The setting survives restarts.
@@ -266,11 +431,24 @@ impl Cache {
     /// # Errors
     /// Pinning would exceed the limit, or there is no store. Nothing is changed.
     pub async fn pin_file(&self, file: u128, pinned: bool) -> Result<(), PinLimit> {
-        match &self.store {
-            Some(store) => store.pin_file(file, pinned).await,
-            None if pinned => Err(PinLimit { wanted: 0, pinned: 0, limit: 0 }),
-            None => Ok(()),
+        self.pin(file, pinned, None).await
+    }
+
+    async fn pin(&self, file: u128, pinned: bool, part: Option<&(dyn Fn(u32) -> bool + Sync)>) -> Result<(), PinLimit> {
+        let (stores, mut new) = (self.stores.all().await, Vec::new());
+        if pinned && stores.is_empty() {
+            return Err(PinLimit { wanted: 0, pinned: 0, limit: 0 });
         }
+        for store in stores {
+            new.extend((!store.is_pinned(file)).then_some(store));
+            if let Err(limit) = store.pin_chunks(file, pinned, part).await {
+                for store in new {
+                    store.pin_file(file, false).await?;
+                }
+                return Err(limit);
+            }
+        }
+        Ok(())
     }
 
     /// Pins a file's future chunks, and the present ones whose index `part` accepts. It unpins the others, until a restart.
@@ -278,21 +456,19 @@ impl Cache {
     /// # Errors
     /// As [`Cache::pin_file`].
     pub async fn pin_part(&self, file: u128, part: &(dyn Fn(u32) -> bool + Sync)) -> Result<(), PinLimit> {
-        match &self.store {
-            Some(store) => store.pin_chunks(file, true, Some(part)).await,
-            None => self.pin_file(file, true).await,
-        }
+        self.pin(file, true, Some(part)).await
     }
 
     /// Whether the file's pin is from [`Cache::pin_part`]. Its other chunks should then not be written to the device.
     pub fn is_partly_pinned(&self, file: u128) -> bool {
-        self.store.as_ref().is_some_and(|store| store.is_partly_pinned(file))
+        self.stores.running().any(|store| store.is_partly_pinned(file))
     }
 
-    /// Queues a chunk for the device if it is only in RAM.
+    /// Queues a chunk for the device if it is only in RAM. Either way it then counts as reused.
     pub async fn persist(&self, key: ChunkKey, placement: Placement) {
-        if self.store.as_ref().is_some_and(|store| !store.is_on_device(&key))
-            && let Some(bytes) = self.ram(&key)
+        if !self.stores.is_empty()
+            && !self.stores.running().any(|store| store.protect(&key))
+            && let Some(bytes) = self.ram.peek(&key)
         {
             // A chunk beyond the pin limit is reported when its file is pinned again.
             let _ = self.insert(key, bytes, placement).await;
@@ -301,23 +477,21 @@ impl Cache {
 
     /// Sets an export's quota on the device in bytes; `None` removes it.
     pub fn set_quota(&self, export: u64, quota: Option<u64>) {
-        if let Some(store) = &self.store {
-            store.set_quota(export, quota);
-        }
+        self.stores.set_quota(export, quota);
     }
 
     /// Unpins an export's files, which makes their chunks evictable.
     pub async fn unpin_export(&self, export: u64) {
-        if let Some(store) = &self.store {
+        for store in self.stores.all().await {
             store.unpin_export(export).await;
         }
     }
 
     /// The cached chunks of one file version, in index order.
     pub fn file_presence(&self, file: u128, version: u64) -> impl Iterator<Item = Present> {
-        let stored = self.store.as_ref().map(|store| store.of_file(file, version)).unwrap_or_default();
+        let stored = self.stores.running().flat_map(|store| store.of_file(file, version));
         let mut found: std::collections::BTreeMap<u32, Present> =
-            stored.into_iter().map(|present| (present.index, present)).collect();
+            stored.map(|present| (present.index, present)).collect();
         for (index, length) in self.ram.of_file(file, version) {
             found.insert(index, Present { index, tier: Tier::Ram, length });
         }
@@ -333,16 +507,17 @@ impl Cache {
     /// # Errors
     /// The store is degraded or closed.
     pub async fn flush(&self) -> Result<(), Unavailable> {
-        match &self.store {
-            Some(store) => store.flush().await,
-            None => Ok(()),
+        let mut outcome = Ok(());
+        for store in self.stores.all().await {
+            outcome = outcome.and(store.flush().await);
         }
+        if self.stores.is_partial() { Err(Unavailable) } else { outcome }
     }
 
     /// Returns the current statistics. Also updates the gauges, so call it before rendering metrics.
     pub fn stats(&self) -> Stats {
         let metrics = &self.metrics;
-        let snapshot = self.store.as_ref().map(|store| store.snapshot());
+        let snapshot = self.stores.snapshot();
         let ram = TierStats {
             bytes: self.ram.weight(),
             chunks: self.ram.chunks(),
@@ -352,15 +527,12 @@ impl Cache {
         };
         metrics.ram.bytes.set(ram.bytes as f64);
         metrics.ram.chunks.set(ram.chunks as f64);
-        if let Some(store) = &self.store {
-            store.publish();
-        }
-        let usage = snapshot.as_ref().map(|snapshot| snapshot.usage.clone()).unwrap_or_default();
+        let usage = snapshot.usage;
         let evicted = [&metrics.evicted_capacity, &metrics.evicted_quota, &metrics.evicted_ttl];
         let nvme = TierStats {
             bytes: usage.bytes,
             chunks: usage.chunks,
-            capacity: snapshot.as_ref().map_or(0, |snapshot| snapshot.capacity),
+            capacity: snapshot.capacity,
             hits: metrics.hits_nvme.sum(),
             evictions: evicted.iter().map(|count| count.sum()).sum(),
         };
@@ -370,39 +542,25 @@ impl Cache {
             misses: metrics.misses.sum(),
             checksum_failures: metrics.checksum_failures.sum(),
             store_errors: metrics.errors_read.sum() + metrics.errors_write.sum() + metrics.errors_open.sum(),
-            queued_bytes: snapshot.as_ref().map_or(0, |snapshot| snapshot.queued),
+            queued_bytes: snapshot.queued,
             inserts_waited: metrics.inserts_waited(),
             pinned_bytes: usage.pinned_bytes,
             copied_bytes: metrics.copied_bytes.sum(),
-            degraded: snapshot.is_some_and(|snapshot| snapshot.degraded),
+            degraded: snapshot.degraded,
             exports: usage.exports,
         }
     }
 
     /// Memory used by the store's index, in bytes. Traverses the index.
     pub fn index_memory(&self) -> usize {
-        self.store.as_ref().map_or(0, |store| store.index_memory())
+        self.stores.running().map(|store| store.index_memory()).sum()
     }
 
     /// Writes the queued chunks, seals the log so that the next start is fast, and stops the writer thread. Chunks
     /// inserted afterwards stay in RAM only.
     pub async fn close(&self) {
-        let Some(store) = &self.store else { return };
-        store.stop();
-        let writer = self.writer.lock().take();
-        if let Some(writer) = writer {
+        for (store, writer) in self.stores.stop() {
             store.unless_stalled(async { tokio::task::spawn_blocking(move || writer.join()).await }).await;
-        }
-    }
-}
-
-impl Drop for Cache {
-    fn drop(&mut self) {
-        // Join the writer, so that the store's file lock is released by the time the cache is gone.
-        let Some(store) = &self.store else { return };
-        store.stop();
-        if let Some(writer) = self.writer.lock().take().filter(|_| !store.is_stalled()) {
-            writer.join().ok();
         }
     }
 }

@@ -8,6 +8,7 @@ use std::{
 
 use forebay_telemetry::metrics::Count;
 use metrics::{Gauge, counter, gauge};
+use parking_lot::Mutex;
 
 #[derive(Debug)]
 pub struct TierGauges {
@@ -24,6 +25,17 @@ impl TierGauges {
             capacity: gauge!("forebay_cache_capacity_bytes", "tier" => tier),
         }
     }
+}
+
+/// One store's part of the gauges.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Row {
+    pub(crate) bytes: u64,
+    pub(crate) chunks: u64,
+    pub(crate) capacity: u64,
+    pub(crate) pinned: u64,
+    pub(crate) queued: u64,
+    pub(crate) is_degraded: bool,
 }
 
 #[derive(Debug)]
@@ -48,6 +60,9 @@ pub struct CacheMetrics {
     pub degraded: Gauge,
     pub queue_bytes: Gauge,
     pub pinned_bytes: Gauge,
+    pub(crate) declined_policy: Count,
+    pub(crate) declined_busy: Count,
+    rows: Mutex<Vec<Row>>,
     insert_wait: Gauge,
     insert_wait_ns: AtomicU64,
 }
@@ -83,6 +98,9 @@ impl Default for CacheMetrics {
             degraded: gauge!("forebay_cache_store_degraded"),
             queue_bytes: gauge!("forebay_cache_write_queue_bytes"),
             pinned_bytes: gauge!("forebay_cache_pinned_bytes"),
+            declined_policy: Count::new(counter!("forebay_cache_declined_total", "reason" => "policy")),
+            declined_busy: Count::new(counter!("forebay_cache_declined_total", "reason" => "busy")),
+            rows: Mutex::default(),
             insert_wait: gauge!("forebay_cache_insert_wait_seconds_total"),
             insert_wait_ns: AtomicU64::new(0),
         }
@@ -90,6 +108,26 @@ impl Default for CacheMetrics {
 }
 
 impl CacheMetrics {
+    /// Returns the row for another store.
+    pub(crate) fn add_row(&self) -> usize {
+        let mut rows = self.rows.lock();
+        rows.push(Row::default());
+        rows.len() - 1
+    }
+
+    /// Sets the gauges after a change of one store.
+    pub(crate) fn publish(&self, number: usize, row: Row) {
+        let mut rows = self.rows.lock();
+        rows[number] = row;
+        let sum = |field: fn(&Row) -> u64| rows.iter().map(field).sum::<u64>() as f64;
+        self.nvme.bytes.set(sum(|row| row.bytes));
+        self.nvme.chunks.set(sum(|row| row.chunks));
+        self.nvme.capacity.set(sum(|row| row.capacity));
+        self.pinned_bytes.set(sum(|row| row.pinned));
+        self.queue_bytes.set(sum(|row| row.queued));
+        self.degraded.set(sum(|row| row.is_degraded.into()).min(1.0));
+    }
+
     /// Records the time that an insertion waited for the write queue. Counters of the `metrics` crate are integers, so
     /// the total in seconds is an ever-increasing gauge.
     pub fn waited(&self, time: Duration) {

@@ -1,6 +1,6 @@
 //! The RAM tier: a weighted cache of chunks, and a list of the cached chunks of each file. It performs no I/O.
 //!
-//! The sum of [`weight_of`] over all entries never exceeds the capacity.
+//! The sum of [`weight_of`] over all entries never exceeds the capacity. Unread chunks have a budget beside it.
 
 use std::{
     collections::HashMap,
@@ -16,7 +16,11 @@ use parking_lot::Mutex;
 use quick_cache::{DefaultHashBuilder, Lifecycle, OptionsBuilder, Weighter, sync::Cache};
 use tokio::sync::Semaphore;
 
-use super::key::{ChunkKey, ResidentChunk};
+use super::{
+    epochs::{Epochs, REUSE_AFTER},
+    key::{ChunkKey, Fill, Placement, ResidentChunk},
+    unread::Unread,
+};
 
 #[doc(hidden)]
 pub use crate::compat::ram::*;
@@ -33,11 +37,18 @@ pub const fn weight_of(length: u64) -> u64 {
 /// Minimum shard size. A shard must hold many 1 MiB chunks, or eviction would be close to random.
 const SHARD_MIN: u64 = 256 << 20;
 const SHARDS_MAX: u64 = 64;
-/// Bytes of each shard reserved for newly inserted (cold) chunks. Even a full cache must retain read-ahead data until
-/// it is read, or it would be fetched twice.
+/// Bytes of each shard reserved for newly inserted (cold) chunks. Even a full cache must retain a chunk until all its
+/// parts are read, or it would be fetched twice.
 const NEW_MIN: u64 = 32 << 20;
 /// Lower and upper bound of the fraction of the cache that is reserved for new chunks.
 const NEW_SHARE: (f64, f64) = (0.03, 0.25);
+/// Unread chunks may take `1 / UNREAD_SHARE` of the capacity in addition, and at least the minimum.
+const UNREAD_SHARE: u64 = 10;
+const UNREAD_MIN: u64 = 8 << 20;
+/// The stores' indexes take their memory from the tier in steps of `1 / OVERHEAD_STEPS` of it, or of the minimum. They
+/// leave it a quarter.
+const OVERHEAD_STEPS: u64 = 64;
+const OVERHEAD_STEP_MIN: u64 = 1 << 20;
 /// Number of lock shards for the per-file chunk lists.
 const FILE_SHARDS: usize = 64;
 /// A chunk is frozen after it has been sent this many times. Freezing costs about what that many zero-copy sends save.
@@ -49,6 +60,17 @@ struct Entry {
     expires: u64,
     /// Bytes of this chunk sent in large pieces; `None` if it is too small to freeze, or already frozen.
     sent: Option<Arc<AtomicUsize>>,
+    /// The epoch of its insertion, or of the last hit that was reported as [`Notice::Reused`].
+    epoch: u32,
+}
+
+/// What a hit means for the NVMe store.
+#[derive(Debug)]
+pub(crate) enum Notice {
+    Nothing,
+    Reused,
+    /// The first read of a prefetched chunk, which has evicted these entries.
+    FirstRead(Placement, Evicted),
 }
 
 #[derive(Clone, Debug)]
@@ -91,6 +113,11 @@ pub struct Ram {
     capacity: u64,
     clock: fn() -> u64,
     freezing: Arc<Semaphore>,
+    /// Locked after a shard of `files`.
+    unread: Mutex<Unread>,
+    /// The memory of each store's index, and the part of the capacity that those have taken.
+    overheads: Mutex<(HashMap<usize, u64>, u64)>,
+    pub(crate) epochs: Epochs,
 }
 
 impl std::fmt::Debug for Ram {
@@ -122,6 +149,9 @@ impl Ram {
             capacity,
             clock,
             freezing: Arc::new(Semaphore::new(1)),
+            unread: Mutex::new(Unread::new((capacity / UNREAD_SHARE).max(UNREAD_MIN))),
+            overheads: Mutex::default(),
+            epochs: Epochs::default(),
         }
     }
 
@@ -131,11 +161,103 @@ impl Ram {
 
     /// Returns the chunk if it is cached and has not expired.
     pub fn find(&self, key: &ChunkKey) -> Option<Bytes> {
-        let entry = self.cache.get(key)?;
-        if entry.expires != 0 && entry.expires <= (self.clock)() {
+        let (bytes, notice) = self.read(key)?;
+        if let Notice::FirstRead(_, evicted) = notice {
+            self.finish_eviction(evicted);
+        }
+        Some(bytes)
+    }
+
+    /// As [`Ram::find`]. A repeated hit takes no lock of this module, except once in every few epochs.
+    pub(crate) fn read(&self, key: &ChunkKey) -> Option<(Bytes, Notice)> {
+        let Some(entry) = self.cache.get(key) else { return self.read_unread(key) };
+        if self.has_expired(entry.expires) {
+            return self.read_unread(key);
+        }
+        let epoch = self.epochs.now();
+        if epoch.saturating_sub(entry.epoch) < REUSE_AFTER {
+            return Some((entry.bytes, Notice::Nothing));
+        }
+        let _no_insertions = self.files(key.file).lock();
+        if let Some(current) = self.cache.peek(key) {
+            // The weight is unchanged, so this evicts nothing.
+            let _ = self.cache.replace(*key, Entry { epoch, ..current }, true);
+        }
+        Some((entry.bytes, Notice::Reused))
+    }
+
+    fn read_unread(&self, key: &ChunkKey) -> Option<(Bytes, Notice)> {
+        let mut files = self.files(key.file).lock();
+        let Some(waiting) = self.unread.lock().take(key) else {
+            // Another reader may just have moved the chunk into the tier.
+            return self.peek_tier(key).map(|bytes| (bytes, Notice::Nothing));
+        };
+        if self.has_expired(expiry(waiting.placement.expires)) {
             return None;
         }
-        Some(entry.bytes)
+        let evicted = self.insert_listed(&mut files, *key, waiting.bytes.clone(), waiting.placement.expires);
+        Some((waiting.bytes, Notice::FirstRead(waiting.placement, evicted)))
+    }
+
+    fn has_expired(&self, expires: u64) -> bool {
+        expires != 0 && expires <= (self.clock)()
+    }
+
+    fn peek_tier(&self, key: &ChunkKey) -> Option<Bytes> {
+        self.cache.peek(key).filter(|entry| !self.has_expired(entry.expires)).map(|entry| entry.bytes)
+    }
+
+    /// As [`Ram::find`], but does not count as an access.
+    pub(crate) fn peek(&self, key: &ChunkKey) -> Option<Bytes> {
+        self.peek_tier(key).or_else(|| {
+            let _no_moves = self.files(key.file).lock();
+            let unread = self.unread.lock();
+            let waiting = unread.get(key).filter(|waiting| !self.has_expired(expiry(waiting.placement.expires)));
+            waiting.map(|waiting| waiting.bytes.clone()).or_else(|| self.peek_tier(key))
+        })
+    }
+
+    pub(crate) fn is_unread(&self, key: &ChunkKey) -> bool {
+        self.unread.lock().get(key).is_some()
+    }
+
+    /// Whether an insertion may evict. Shards fill unevenly, so that begins before the capacity is reached.
+    pub(crate) fn is_full(&self) -> bool {
+        self.cache.weight() >= self.cache.capacity() / 4 * 3
+    }
+
+    /// Sets the memory that one store's index takes from the capacity.
+    pub(crate) fn set_overhead(&self, store: usize, bytes: u64) {
+        let (by_store, taken) = &mut *self.overheads.lock();
+        by_store.insert(store, bytes);
+        let wanted = by_store.values().sum::<u64>().min(self.capacity / 4 * 3);
+        if wanted.abs_diff(*taken) < (self.capacity / OVERHEAD_STEPS).max(OVERHEAD_STEP_MIN) {
+            return;
+        }
+        *taken = wanted;
+        self.cache.set_capacity((self.capacity - wanted).saturating_sub(SHARDS_MAX));
+        for files in &self.files {
+            files.lock().retain(|&file, chunks| {
+                chunks.retain(|&(version, index)| self.cache.contains_key(&ChunkKey { file, version, index }));
+                !chunks.is_empty()
+            });
+        }
+    }
+
+    /// Whether a chunk that is prefetched now can be expected to stay until it is read.
+    pub(crate) fn has_room_for(&self, fill: Fill, coming: u64) -> bool {
+        !self.is_full() || self.unread.lock().has_room(fill, coming, (self.clock)())
+    }
+
+    /// Inserts a chunk into the tier, or beside it if it is prefetched.
+    pub(crate) fn place(&self, key: ChunkKey, bytes: Bytes, placement: Placement, fill: Fill) -> Evicted {
+        let mut files = self.files(key.file).lock();
+        if matches!(fill, Fill::Stream | Fill::Guess) && self.peek_tier(&key).is_none() {
+            self.unread.lock().insert(key, bytes, placement, fill, (self.clock)());
+            return Evicted(Vec::new());
+        }
+        self.unread.lock().take(&key);
+        self.insert_listed(&mut files, key, bytes, placement.expires)
     }
 
     /// Records that `part` of a chunk is sent to a socket.
@@ -161,25 +283,34 @@ impl Ram {
     }
 
     fn freeze(&self, key: &ChunkKey) {
-        let Some(Entry { bytes, expires, sent: Some(sent) }) = self.cache.peek(key) else { return };
+        let Some(Entry { bytes, expires, sent: Some(sent), epoch }) = self.cache.peek(key) else { return };
         let Some(bytes) = freeze(&bytes) else { return };
         let _no_insertions = self.files(key.file).lock();
         if self.cache.peek(key).and_then(|entry| entry.sent).is_some_and(|now| Arc::ptr_eq(&now, &sent)) {
             // The weight is unchanged, so this evicts nothing. It fails if the entry has just been evicted.
-            let _ = self.cache.replace(*key, Entry { bytes, expires, sent: None }, true);
+            let _ = self.cache.replace(*key, Entry { bytes, expires, sent: None, epoch }, true);
         }
     }
 
     /// Whether the chunk is cached and has not expired. Does not count as an access.
     pub fn contains(&self, key: &ChunkKey) -> bool {
-        self.cache.peek(key).is_some_and(|entry| entry.expires == 0 || entry.expires > (self.clock)())
+        self.peek(key).is_some()
     }
 
     /// Inserts a chunk, replacing any with the same key. `expires` is in Unix seconds.
     pub fn insert(&self, key: ChunkKey, bytes: Bytes, expires: Option<u64>) -> Evicted {
+        self.place(key, bytes, Placement { expires, ..Placement::default() }, Fill::Read)
+    }
+
+    fn insert_listed(
+        &self,
+        files: &mut HashMap<u128, Versions>,
+        key: ChunkKey,
+        bytes: Bytes,
+        expires: Option<u64>,
+    ) -> Evicted {
         let sent = (bytes.len() >= ZERO_COPY_MIN && !is_frozen(&bytes)).then(Arc::default);
-        let entry = Entry { bytes, expires: expires.map_or(0, |at| at.max(1)), sent };
-        let mut files = self.files(key.file).lock();
+        let entry = Entry { bytes, expires: expiry(expires), sent, epoch: self.epochs.now() };
         let evicted = Evicted(self.cache.insert_with_lifecycle(key, entry));
         if self.cache.contains_key(&key) {
             let chunks = files.entry(key.file).or_default();
@@ -216,7 +347,8 @@ impl Ram {
     /// Removes a chunk and returns its length.
     pub fn remove(&self, key: &ChunkKey) -> Option<u64> {
         let mut files = self.files(key.file).lock();
-        let (_, entry) = self.cache.remove(key)?;
+        let unread = self.unread.lock().take(key).map(|waiting| waiting.bytes.len() as u64);
+        let Some((_, entry)) = self.cache.remove(key) else { return unread };
         Self::unlist(&mut files, key);
         drop(files);
         Some(entry.bytes.len() as u64)
@@ -226,7 +358,10 @@ impl Ram {
     pub fn remove_file(&self, file: u128) -> Vec<(ChunkKey, u64)> {
         let mut files = self.files(file).lock();
         let chunks = files.remove(&file).unwrap_or_default();
-        let mut removed = Vec::with_capacity(chunks.len());
+        let mut unread = self.unread.lock();
+        let mut removed = unread.of_file(file);
+        removed.iter().for_each(|(key, _)| drop(unread.take(key)));
+        drop(unread);
         for (version, index) in chunks {
             let key = ChunkKey { file, version, index };
             if let Some((_, entry)) = self.cache.remove(&key) {
@@ -240,11 +375,13 @@ impl Ram {
     pub fn of_file(&self, file: u128, version: u64) -> Vec<(u32, u32)> {
         let chunks = self.files(file).lock().get(&file).cloned().unwrap_or_default();
         let of_version = chunks.into_iter().filter(|(listed, _)| *listed == version);
+        let unread = self.unread.lock().of_file(file).into_iter().filter(|(key, _)| key.version == version);
         of_version
             .filter_map(|(_, index)| {
                 let entry = self.cache.peek(&ChunkKey { file, version, index })?;
                 Some((index, u32::try_from(entry.bytes.len()).ok()?))
             })
+            .chain(unread.map(|(key, length)| (key.index, length as u32)))
             .collect()
     }
 
@@ -271,6 +408,11 @@ impl Ram {
     pub fn capacity(&self) -> u64 {
         self.capacity
     }
+}
+
+/// An expiry time as entries store it, where 0 means never.
+fn expiry(expires: Option<u64>) -> u64 {
+    expires.map_or(0, |at| at.max(1))
 }
 
 #[cfg(test)]
@@ -312,6 +454,18 @@ mod tests {
         freeze_first();
         ram.note_sent(second, &CHUNK).unwrap()();
         assert!(ram.find(&first).is_none() && is_frozen(&ram.find(&second).unwrap()));
+    }
+
+    #[test]
+    fn indexes_take_their_memory_from_the_tier() {
+        let ram = Ram::new(100 << 20, || 1);
+        for (store, mib, left) in [(0, 20, 80), (1, 30, 50), (1, 900, 25), (1, 0, 80)] {
+            ram.set_overhead(store, mib << 20);
+            (0..100).for_each(|index| put(&ram, u128::from(mib), index));
+            assert!((left - 2..=left).contains(&(ram.weight() >> 20)), "{} for {left} MiB", ram.weight());
+            let listed: usize = ram.files.iter().map(|files| files.lock().values().flatten().count()).sum();
+            assert_eq!(listed as u64, ram.chunks());
+        }
     }
 
     /// This must hold even if the cache is full of hot chunks.

@@ -49,6 +49,8 @@ pub struct FileDevice {
     file: File,
     path: PathBuf,
     identity: (u64, u64),
+    /// The offset of block 0 in bytes.
+    start: u64,
 }
 
 impl FileDevice {
@@ -58,7 +60,11 @@ impl FileDevice {
     /// `fstat` fails.
     pub fn new(file: File, path: &Path) -> io::Result<Self> {
         let metadata = file.metadata()?;
-        Ok(Self { file, path: path.to_path_buf(), identity: (metadata.dev(), metadata.ino()) })
+        Ok(Self { file, path: path.to_path_buf(), identity: (metadata.dev(), metadata.ino()), start: 0 })
+    }
+
+    pub(super) fn starting_at(self, start: u64) -> Self {
+        Self { start, ..self }
     }
 }
 
@@ -83,13 +89,13 @@ fn read_full(file: &File, memory: &mut [MaybeUninit<u8>], offset: u64) -> io::Re
 
 impl Device for FileDevice {
     fn read(&self, block: u64, blocks: usize) -> io::Result<AlignedBuffer> {
-        let offset = block * BLOCK as u64;
+        let offset = self.start + block * BLOCK as u64;
         // SAFETY: `read_full` returns the number of leading bytes that the kernel filled.
         unsafe { AlignedBuffer::filled_by(blocks, |memory| read_full(&self.file, memory, offset)) }
     }
 
     fn write(&self, block: u64, bytes: &[u8]) -> io::Result<()> {
-        self.file.write_all_at(bytes, block * BLOCK as u64)
+        self.file.write_all_at(bytes, self.start + block * BLOCK as u64)
     }
 
     fn sync(&self) -> io::Result<()> {

@@ -2,11 +2,14 @@
 //!
 //! [`Usage`] always equals the sum over the entries, and the chunks of a file are sorted by index.
 //!
-//! The layout is sized for ten million entries. The chunks of a file version share one table entry (16 bytes per
-//! chunk), and a single chunk is stored inline (45 bytes including the table's overhead). The table is sharded, so that
+//! The layout is sized for ten million entries. The chunks of a file version share one table entry (20 bytes per
+//! chunk), and a single chunk is stored inline (49 bytes including the table's overhead). The table is sharded, so that
 //! a resize causes only a short pause.
 
-use std::hash::{BuildHasher, RandomState};
+use std::{
+    collections::BTreeMap,
+    hash::{BuildHasher, RandomState},
+};
 
 use hashbrown::HashTable;
 
@@ -20,6 +23,15 @@ const LENGTH_BITS: u32 = 24;
 const LENGTH_MASK: u32 = (1 << LENGTH_BITS) - 1;
 const PINNED: u32 = 1 << 24;
 const HIT: u32 = 1 << 25;
+const UNREAD: u32 = 1 << 26;
+
+/// How often a chunk has been read since it was fetched.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Uses {
+    None,
+    One,
+    Several,
+}
 
 /// A chunk's location, length, flags and expiry time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -30,13 +42,31 @@ pub struct Chunk {
     length_and_flags: u32,
     /// Expiry time in Unix seconds, or 0 for never.
     pub expires: u32,
+    /// The epoch of its last use.
+    pub(super) used: u32,
 }
 
 impl Chunk {
     /// Creates an entry with the hit flag clear.
     pub fn new(index: u32, block: u32, length: u32, pinned: bool, expires: u32) -> Self {
         let flags = if pinned { PINNED } else { 0 };
-        Self { index, block, length_and_flags: (length & LENGTH_MASK) | flags, expires }
+        Self { index, block, length_and_flags: (length & LENGTH_MASK) | flags, expires, used: 0 }
+    }
+
+    /// This new entry, for a chunk that is stored in `epoch`.
+    pub(super) fn stored(self, epoch: u32, uses: Uses) -> Self {
+        let flags = match uses {
+            Uses::None => UNREAD,
+            Uses::One => 0,
+            Uses::Several => HIT,
+        };
+        Self { used: epoch, length_and_flags: self.length_and_flags | flags, ..self }
+    }
+
+    /// This entry after a read in `epoch`.
+    pub(super) fn read(self, epoch: u32) -> Self {
+        let flags = self.length_and_flags;
+        Self { used: epoch, length_and_flags: if flags & UNREAD == 0 { flags | HIT } else { flags & !UNREAD }, ..self }
     }
 
     /// The chunk's position in the file.
@@ -64,7 +94,7 @@ impl Chunk {
         self.length_and_flags & PINNED != 0
     }
 
-    /// Whether the chunk has been read since it was written.
+    /// Whether the chunk has been reused since it was fetched.
     pub fn hit(&self) -> bool {
         self.length_and_flags & HIT != 0
     }
@@ -142,18 +172,37 @@ pub struct Usage {
     pub exports: Vec<ExportUsage>,
 }
 
+/// The bytes of the unpinned chunks by the epoch of their last use: those used once, and those reused.
+#[derive(Debug, Default)]
+pub(super) struct Ages(pub(super) BTreeMap<u32, [u64; 2]>);
+
+impl Ages {
+    pub(super) fn count(&mut self, chunk: &Chunk, add: bool) {
+        if chunk.pinned() {
+            return;
+        }
+        let sums = self.0.entry(chunk.used).or_default();
+        let sum = &mut sums[usize::from(chunk.hit())];
+        *sum = if add { *sum + chunk.footprint() } else { sum.saturating_sub(chunk.footprint()) };
+        if *sums == [0, 0] {
+            self.0.remove(&chunk.used);
+        }
+    }
+}
+
 /// The sharded map from chunk keys to [`Chunk`] entries.
 #[derive(Debug)]
 pub struct Index {
     shards: Vec<Shard>,
     hasher: RandomState,
     usage: Usage,
+    pub(super) ages: Ages,
 }
 
 impl Default for Index {
     fn default() -> Self {
         let shards = (0..SHARDS).map(|_| Shard::default()).collect();
-        Self { shards, hasher: RandomState::new(), usage: Usage::default() }
+        Self { shards, hasher: RandomState::new(), usage: Usage::default(), ages: Ages::default() }
     }
 }
 
@@ -182,6 +231,7 @@ impl Index {
     fn count(&mut self, chunk: &Chunk, export: u16, add: bool) {
         let footprint = chunk.footprint();
         let change = |sum: &mut u64, by: u64| *sum = if add { *sum + by } else { sum.saturating_sub(by) };
+        self.ages.count(chunk, add);
         change(&mut self.usage.chunks, 1);
         change(&mut self.usage.bytes, footprint);
         if chunk.pinned() {
@@ -202,41 +252,35 @@ impl Index {
         chunks.binary_search_by_key(&key.index, |chunk| chunk.index).ok().map(|at| chunks[at])
     }
 
-    /// Updates a chunk's hit or pinned flag in place.
-    fn change(&mut self, key: &ChunkKey, change: impl FnOnce(&mut Chunk)) {
+    /// Updates a chunk's flags or last use in place, and returns its former entry.
+    pub(super) fn change(&mut self, key: &ChunkKey, change: impl FnOnce(Chunk) -> Chunk) -> Option<Chunk> {
         let (hash, at) = self.hash(key.file);
         let shard = &mut self.shards[at];
         let (file, version) = (file_words(key.file), version_words(key.version));
-        let Some(entry) = shard.files.find_mut(hash, |entry| entry.file == file && entry.version == version) else {
-            return;
+        let entry = shard.files.find_mut(hash, |entry| entry.file == file && entry.version == version)?;
+        let export = entry.export;
+        let chunks = match entry.many {
+            true => &mut shard.lists[entry.chunk.block as usize][..],
+            false => std::slice::from_mut(&mut entry.chunk),
         };
-        if !entry.many {
-            if entry.chunk.index == key.index {
-                change(&mut entry.chunk);
-            }
-            return;
+        let at = chunks.binary_search_by_key(&key.index, |chunk| chunk.index).ok()?;
+        let (old, new) = (chunks[at], change(chunks[at]));
+        if old != new {
+            chunks[at] = new;
+            self.count(&old, export, false);
+            self.count(&new, export, true);
         }
-        let list = &mut shard.lists[entry.chunk.block as usize];
-        if let Ok(at) = list.binary_search_by_key(&key.index, |chunk| chunk.index) {
-            change(&mut list[at]);
-        }
+        Some(old)
     }
 
     pub fn touch(&mut self, key: &ChunkKey) {
-        self.change(key, |chunk| chunk.length_and_flags |= HIT);
+        self.change(key, |chunk| chunk.read(chunk.used));
     }
 
     /// Pins or unpins a chunk.
     pub fn pin(&mut self, key: &ChunkKey, pinned: bool) {
-        let mut changed = 0;
-        self.change(key, |chunk| {
-            if chunk.pinned() != pinned {
-                chunk.length_and_flags ^= PINNED;
-                changed = chunk.footprint();
-            }
-        });
-        let sum = &mut self.usage.pinned_bytes;
-        *sum = if pinned { *sum + changed } else { sum.saturating_sub(changed) };
+        let flag = if pinned { PINNED } else { 0 };
+        self.change(key, |chunk| Chunk { length_and_flags: chunk.length_and_flags & !PINNED | flag, ..chunk });
     }
 
     /// Inserts a chunk, and returns the entry that it replaces.
@@ -306,13 +350,18 @@ impl Index {
     }
 
     pub fn of_file(&self, file: u128, version: Option<u64>) -> Vec<(ChunkKey, Chunk)> {
+        self.of_versions(file, |other| version.is_none_or(|version| version == other))
+    }
+
+    /// The chunks of those versions of a file that `is_wanted` accepts.
+    pub(super) fn of_versions(&self, file: u128, is_wanted: impl Fn(u64) -> bool) -> Vec<(ChunkKey, Chunk)> {
         let (hash, at) = self.hash(file);
         let shard = &self.shards[at];
         let words = file_words(file);
         let mut found = Vec::new();
         for entry in shard.files.iter_hash(hash) {
             let entry_version = version_of(entry.version);
-            if entry.file == words && version.is_none_or(|version| version == entry_version) {
+            if entry.file == words && is_wanted(entry_version) {
                 let key = |chunk: &Chunk| ChunkKey { file, version: entry_version, index: chunk.index };
                 found.extend(shard.chunks(entry).iter().map(|chunk| (key(chunk), *chunk)));
             }
@@ -336,6 +385,15 @@ impl Index {
                 shard.chunks(entry).iter().map(move |chunk| (ChunkKey { file, version, index: chunk.index }, *chunk))
             })
         })
+    }
+
+    /// As [`Index::memory`], without a traversal. A list is three quarters full on average.
+    pub(super) fn estimated_memory(&self) -> u64 {
+        let tables = |shard: &Shard| shard.files.allocation_size() + shard.lists.capacity() * size_of::<Vec<Chunk>>();
+        let inline: usize =
+            self.shards.iter().map(|shard| shard.files.len() + shard.vacant.len() - shard.lists.len()).sum();
+        let listed = (self.usage.chunks as usize).saturating_sub(inline);
+        (self.shards.iter().map(tables).sum::<usize>() + listed * size_of::<Chunk>() * 4 / 3) as u64
     }
 
     /// Memory used by the tables, in bytes.

@@ -11,7 +11,6 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use super::{
     Core, Health, Job, Pending, PinLimit, Store, control, footprint, index,
     layout::{RecordKind, chunk_blocks},
-    log,
 };
 use crate::key::{ChunkKey, Placement, Removed};
 
@@ -43,13 +42,14 @@ impl Store {
         let (guard, pinned) = {
             let mut core = self.core.lock();
             let evicted = self.ram.insert(key, bytes.clone(), placement.expires);
-            let fits = core.medium.as_ref().is_some_and(|medium| log::fits(&medium.superblock, blocks));
-            if core.health != Health::Healthy || !fits || self.is_stalled() {
+            if !self.accepts(&core, bytes.len()) {
                 drop(core);
                 self.metrics.evicted_ram.increment(self.ram.finish_eviction(evicted));
                 return Ok(());
             }
-            let (ticket, pinned) = self.register(&mut core, key, bytes, placement);
+            self.remove_other_versions(&mut core, key.file, key.version);
+            self.ram.epochs.advance(footprint(bytes.len()));
+            let (ticket, pinned) = self.register(&mut core, key, bytes, placement, index::Uses::Several);
             drop(core);
             self.metrics.evicted_ram.increment(self.ram.finish_eviction(evicted));
             (InsertGuard { store: self, key, ticket }, pinned)
@@ -67,12 +67,13 @@ impl Store {
     }
 
     /// Adds a chunk to `pending`. Returns its ticket, and an error if it should be pinned but exceeds the limit.
-    fn register(
+    pub(super) fn register(
         &self,
         core: &mut Core,
         key: ChunkKey,
         bytes: Bytes,
         mut placement: Placement,
+        uses: index::Uses,
     ) -> (u64, Result<(), PinLimit>) {
         core.take_pending(&key);
         let mut outcome = Ok(());
@@ -89,8 +90,28 @@ impl Store {
         }
         core.tickets += 1;
         let ticket = core.tickets;
-        core.pending.insert(key, Pending { bytes, placement, ticket });
+        core.pending.insert(key, Pending { bytes, placement, ticket, uses });
         (ticket, outcome)
+    }
+
+    /// Removes the stored chunks of a file's other versions, pinned or not.
+    pub(crate) fn supersede(&self, file: u128, version: u64) {
+        let mut core = self.core.lock();
+        if core.health == Health::Healthy {
+            self.remove_other_versions(&mut core, file, version);
+        }
+        if !core.pending_tombstones.is_empty() {
+            self.wake(core);
+        }
+    }
+
+    fn remove_other_versions(&self, core: &mut Core, file: u128, version: u64) {
+        // From the end, where a removal moves no other entry.
+        for (key, _) in core.index.of_versions(file, |other| other != version).into_iter().rev() {
+            core.index.remove(&key);
+            core.queue_tombstone(key);
+            self.metrics.evicted_removed.increment(1);
+        }
     }
 
     /// Stores new content for a chunk in RAM, and durably removes the old content from the device.
@@ -108,7 +129,8 @@ impl Store {
 
     /// Replaces the chunk in RAM and returns `true` if no tombstone is needed, or none can be written.
     fn try_replace_in_ram(&self, key: ChunkKey, bytes: &Bytes, placement: Placement) -> bool {
-        let core = self.core.lock();
+        let mut core = self.core.lock();
+        core.record_removal();
         if core.needs_tombstone(&key) && core.health == Health::Healthy {
             return false;
         }
@@ -131,7 +153,8 @@ impl Store {
         self.remove_key(&mut core, &key);
         if core.health == Health::Healthy {
             let record = control(RecordKind::Tombstone, key);
-            core.queue.push_back(Job::Control { record, space: permit, done: Some(done), unsynced: 0 });
+            core.queue.push_back(Job::Control { record, space: permit, done: Some(done), unsynced: 1 });
+            core.unsynced += 1;
         }
         self.wake(core);
         self.metrics.evicted_ram.increment(self.ram.finish_eviction(evicted));
@@ -139,6 +162,7 @@ impl Store {
 
     /// Removes a key from `pending` and the index, but not from the RAM tier. Returns the length of its data.
     fn remove_key(&self, core: &mut Core, key: &ChunkKey) -> Option<u64> {
+        core.record_removal();
         let pending = core.take_pending(key).map(|pending| pending.bytes.len() as u64);
         let indexed = core.index.remove(key).map(|chunk| u64::from(chunk.length()));
         if indexed.is_some() {
@@ -169,10 +193,17 @@ impl Store {
 
     /// Removes all chunks of all versions of a file, like [`Store::remove`], and unpins the file.
     pub async fn remove_file(&self, file: u128) -> Removed {
+        let chunks = self.take_file(file).await;
+        Removed { chunks: chunks.len() as u64, bytes: chunks.values().sum() }
+    }
+
+    /// As [`Store::remove_file`]. Returns the length of each chunk.
+    pub(crate) async fn take_file(&self, file: u128) -> HashMap<ChunkKey, u64> {
         let permit = self.reserve(2).await;
         let mut core = self.core.lock();
+        core.record_removal();
         let mut chunks: HashMap<ChunkKey, u64> = self.ram.remove_file(file).into_iter().collect();
-        let of_file = core.index.of_file(file, None).into_iter().map(|(key, _)| key);
+        let of_file = core.index.of_file(file, None).into_iter().rev().map(|(key, _)| key);
         let keys: Vec<ChunkKey> = of_file.chain(core.pending.keys().filter(|key| key.file == file).copied()).collect();
         for key in &keys {
             if let Some(length) = self.remove_key(&mut core, key) {
@@ -187,7 +218,7 @@ impl Store {
             core.unsynced += 1;
         }
         self.wake(core);
-        Removed { chunks: chunks.len() as u64, bytes: chunks.values().sum() }
+        chunks
     }
 
     /// Pins or unpins a file's present and future chunks.
@@ -220,7 +251,9 @@ impl Store {
             };
             let (additional, current) = (bytes(true), core.index.usage().pinned_bytes + core.pending_pinned);
             let limit = Self::pin_limit(&core);
-            if (current + additional).saturating_sub(bytes(false)) > limit {
+            let total = (current + additional).saturating_sub(bytes(false));
+            // The `Pin` records of very many small files must not take the rest of the store.
+            if total > limit || limit > 0 && total + core.pin_record_bytes() > limit / 8 * 9 {
                 return Err(PinLimit { wanted: additional, pinned: current, limit });
             }
             core.pinned_files.entry(file).or_insert(0);
@@ -245,10 +278,17 @@ impl Store {
         Ok(())
     }
 
-    /// Whether the chunk is on the device or queued for it.
-    pub(crate) fn is_on_device(&self, key: &ChunkKey) -> bool {
-        let core = self.core.lock();
-        core.pending.contains_key(key) || core.index.find(key).is_some()
+    /// Marks a chunk as reused now. Returns whether it is on the device or queued for it.
+    pub(crate) fn protect(&self, key: &ChunkKey) -> bool {
+        let mut core = self.core.lock();
+        let is_pending = core.pending.get_mut(key).map(|pending| pending.uses = index::Uses::Several).is_some();
+        let is_stored = self.touch(&mut core, key);
+        core.index.change(key, |chunk| chunk.stored(chunk.used, index::Uses::Several));
+        is_pending || is_stored
+    }
+
+    pub(crate) fn is_pinned(&self, file: u128) -> bool {
+        self.core.lock().pinned_files.contains_key(&file)
     }
 
     pub(crate) fn is_partly_pinned(&self, file: u128) -> bool {

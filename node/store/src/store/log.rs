@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //!
-//! * Segments are reused in the order in which they were sealed, so a tombstone outlives the records that it removes.
+//! * Only the oldest segment is reused or renewed, so a tombstone outlives the records that it removes.
 //! * A segment is on stable storage before the next one is opened. A reclaimed segment is durably marked free before
 //!   its chunks leave the index.
 //! * A record is indexed only after it has been written.
@@ -22,6 +22,7 @@ use super::{
         chunk_blocks, summary_blocks,
     },
     medium::Medium,
+    pieces,
 };
 use crate::key::CHUNK_MAX;
 
@@ -116,9 +117,16 @@ pub fn pin_limit(superblock: &Superblock) -> u64 {
     segments * blocks * BLOCK as u64 / 100 * super::PINNED_PERCENT
 }
 
+/// Approximately the bytes that the chunks of a full store take. A segment ends in half a large chunk on average.
+pub(super) fn usable_bytes(superblock: &Superblock) -> u64 {
+    let slack = (chunk_blocks(1 << 20) / 2).min(superblock.segment_blocks / 32);
+    let blocks = superblock.segment_blocks - slack - SEGMENT_HEADER_BLOCKS - 2 * summary_blocks(1) - 1;
+    u64::from(superblock.segments - FREE_TARGET as u32) * u64::from(blocks) * BLOCK as u64
+}
+
 /// Whether a record of `blocks` blocks fits in an empty segment.
 pub fn fits(superblock: &Superblock, blocks: u32) -> bool {
-    SEGMENT_HEADER_BLOCKS + blocks + summary_blocks(1) < superblock.segment_blocks
+    SEGMENT_HEADER_BLOCKS + blocks + 2 * summary_blocks(1) < superblock.segment_blocks
 }
 
 impl Log {
@@ -133,6 +141,8 @@ impl Log {
         let blocks = BATCH_BLOCKS + chunk_blocks(CHUNK_MAX as u32) as usize;
         let batch = Batch { buffer: AlignedBuffer::zeroed(blocks), first_block: 0, used: 0, entries: Vec::new() };
         let (next_record, next_segment) = next;
+        // Recovery may have dropped a torn last record, which no checkpoint must claim before a later one exists.
+        let checkpoint = if sealed.is_empty() { 0 } else { next_record.saturating_sub(1) };
         Self {
             medium,
             open: None,
@@ -144,14 +154,14 @@ impl Log {
             batch,
             waiters: Vec::new(),
             written_tombstones: 0,
-            checkpoint: 0,
+            checkpoint,
             checkpoint_index: next_segment,
         }
     }
 
-    fn has_space(&self, blocks: u32) -> bool {
+    fn has_space(&self, blocks: u32, summaries: u32) -> bool {
         self.open.as_ref().is_some_and(|open| {
-            let summary = summary_blocks(open.entries.len() + 1);
+            let summary = summaries * summary_blocks(open.entries.len() + 1);
             open.next_block + blocks + summary < self.medium.superblock.segment_blocks
         })
     }
@@ -179,9 +189,12 @@ impl Log {
         let blocks = record.blocks();
         // Pinned chunks copied by reclamation can fill a new segment. The pin limit ensures that not every one does.
         let mut rolls = self.medium.superblock.segments;
-        while !self.has_space(blocks) {
+        // Renewal needs room for a second summary. Copies of a whole segment must fit even if that one had none.
+        let summaries =
+            if matches!(commit, Commit::Copied { .. } | Commit::Control { _permit: None, .. }) { 1 } else { 2 };
+        while !self.has_space(blocks, summaries) {
             rolls = rolls.checked_sub(1).ok_or_else(|| io::Error::other("no segment has room for a record"))?;
-            self.roll(store)?;
+            self.roll(store, blocks)?;
         }
         if self.batch.used >= BATCH_BLOCKS {
             self.write_batch(store)?;
@@ -198,6 +211,7 @@ impl Log {
         let hash = xxh3_64(payload);
         if record.kind == RecordKind::Chunk {
             encode_record(memory, &record.encode(uuid, open.sealed.tag, hash, false), payload);
+            pieces::encode(memory, &record.key, open.sealed.tag, payload);
         } else {
             for (number, copy) in memory.chunks_exact_mut(BLOCK).enumerate() {
                 encode_record(copy, &record.encode(uuid, open.sealed.tag, hash, number == 1), payload);
@@ -228,7 +242,7 @@ impl Log {
         for (entry, commit) in entries {
             let block = u32::try_from(medium.block(slot, entry.block)).expect("the superblock bounds blocks");
             match commit {
-                Commit::New { ticket, .. } => core.commit_new(&entry.record, ticket, block),
+                Commit::New { ticket, .. } => core.commit_new(&entry.record, ticket, block, store.ram.epochs.now()),
                 Commit::Copied { from } => core.commit_copied(&entry.record, from, block),
                 Commit::Control { done, unsynced, .. } => {
                     self.written_tombstones += unsynced;
@@ -248,19 +262,28 @@ impl Log {
     pub fn sync(&mut self, store: &Store) -> io::Result<()> {
         self.write_batch(store)?;
         self.medium.device.sync()?;
-        if self.checkpoint + 1 < self.next_record {
-            // The checkpoint itself is not synced: after a power cut it may lag, but it is never ahead of the log.
-            self.checkpoint_index += 1;
-            self.checkpoint = self.next_record - 1;
-            self.medium.write_checkpoint(self.checkpoint, self.checkpoint_index)?;
-        }
+        self.write_checkpoint()?;
         let written = std::mem::take(&mut self.written_tombstones);
         let mut core = store.core.lock();
         core.unsynced = core.unsynced.saturating_sub(written);
+        if core.unsynced == 0 {
+            core.synced_removals = core.removals;
+        }
         drop(core);
         self.waiters.drain(..).for_each(|done| {
             done.send(()).ok();
         });
+        Ok(())
+    }
+
+    /// Records that all records are on stable storage. The checkpoint itself is not synced: after a power cut it may
+    /// lag, but it is never ahead of the log.
+    pub(super) fn write_checkpoint(&mut self) -> io::Result<()> {
+        if self.checkpoint + 1 < self.next_record {
+            self.checkpoint_index += 1;
+            self.checkpoint = self.next_record - 1;
+            self.medium.write_checkpoint(self.checkpoint, self.checkpoint_index)?;
+        }
         Ok(())
     }
 
@@ -283,9 +306,14 @@ impl Log {
         self.sync(store)
     }
 
-    /// Seals the open segment, opens the next one, and reclaims segments to refill the free list.
-    fn roll(&mut self, store: &Store) -> io::Result<()> {
+    /// Seals the open segment, opens the next one, and reclaims segments to refill the free list. Unpinned copies
+    /// leave room for a record of `blocks` blocks.
+    fn roll(&mut self, store: &Store, blocks: u32) -> io::Result<()> {
         self.seal(store)?;
+        store.charge_index();
+        if self.free.len() <= FREE_TARGET {
+            self.renew_oldest(store)?;
+        }
         let slot = match self.free.pop_front() {
             Some(slot) => slot,
             // After two crashes during reclamation no segment is free to copy into, so evict the oldest one entirely.
@@ -302,7 +330,7 @@ impl Log {
         self.medium.set_tag(slot, tag);
         self.open = Some(Open { sealed, next_block: SEGMENT_HEADER_BLOCKS, entries: Vec::new() });
         if self.free.len() < FREE_TARGET {
-            self.reclaim_oldest(store)?;
+            self.reclaim_oldest(store, blocks)?;
         }
         let half = self.medium.superblock.segment_blocks / 2;
         if self.free.len() < FREE_TARGET && self.free_blocks() > half {
@@ -321,23 +349,22 @@ fn encode_record(memory: &mut [u8], header: &[u8; RECORD_HEADER], payload: &[u8]
 }
 
 impl super::Core {
-    fn commit_new(&mut self, record: &Record, ticket: u64, block: u32) {
+    fn commit_new(&mut self, record: &Record, ticket: u64, block: u32, epoch: u32) {
         if !self.has_ticket(&record.key, ticket) {
             return;
         }
         if let Some(pending) = self.take_pending(&record.key) {
             let pinned = pending.placement.pinned;
             let chunk = Chunk::new(record.key.index, block, record.length, pinned, record.expires);
-            self.index.insert(&record.key, record.export, chunk);
+            self.index.insert(&record.key, record.export, chunk.stored(epoch, pending.uses));
         }
     }
 
     fn commit_copied(&mut self, record: &Record, from: u32, block: u32) {
-        let current = self.index.find(&record.key).filter(|chunk| chunk.block == from);
-        if let Some(current) = current {
-            let chunk = Chunk::new(record.key.index, block, record.length, current.pinned(), record.expires);
-            self.index.insert(&record.key, record.export, chunk);
-        }
+        self.index.change(&record.key, |mut chunk| {
+            chunk.block = if chunk.block == from { block } else { chunk.block };
+            chunk
+        });
     }
 
     fn commit_control(&mut self, record: &Record) {

@@ -3,15 +3,54 @@
 //! The lock is not held during a device read. The chunk enters RAM only in a critical section that finds its location
 //! unchanged.
 
-use std::sync::Arc;
+use std::{collections::HashMap, ops::Range, sync::Arc};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::{OnceCell, Semaphore};
 
 use super::{
     Core, Store, index,
     medium::{Medium, ReadError},
 };
-use crate::key::{ChunkKey, Present, Tier};
+use crate::{
+    CONCURRENT_READS_MAX,
+    key::{ChunkKey, Fill, Placement, Present, Tier},
+};
+
+type SharedRead = Arc<OnceCell<Option<(Bytes, Tier)>>>;
+
+/// The device reads in flight.
+#[derive(Debug)]
+pub(super) struct Reads {
+    permits: Arc<Semaphore>,
+    /// Reads of whole chunks, by key and block.
+    shared: Mutex<HashMap<(ChunkKey, u32), SharedRead>>,
+}
+
+impl Default for Reads {
+    fn default() -> Self {
+        Self { permits: Arc::new(Semaphore::new(CONCURRENT_READS_MAX)), shared: Mutex::default() }
+    }
+}
+
+/// A caller's share in a read. The read is unlisted once it is complete, or its last caller is cancelled.
+struct Share<'a> {
+    reads: &'a Reads,
+    at: (ChunkKey, u32),
+    read: SharedRead,
+}
+
+impl Drop for Share<'_> {
+    fn drop(&mut self) {
+        let mut shared = self.reads.shared.lock();
+        let read = std::mem::take(&mut self.read);
+        let is_over = read.initialized() || Arc::strong_count(&read) == 2;
+        if is_over && shared.get(&self.at).is_some_and(|listed| Arc::ptr_eq(listed, &read)) {
+            shared.remove(&self.at);
+        }
+    }
+}
 
 /// The result of looking up a key in `pending` and the index.
 enum Lookup {
@@ -25,7 +64,7 @@ enum Lookup {
 pub struct OnDevice;
 
 impl Store {
-    fn look_up(&self, key: &ChunkKey) -> Lookup {
+    fn look_up(&self, key: &ChunkKey, is_use: bool) -> Lookup {
         let mut core = self.core.lock();
         if core.has_timed_out {
             return Lookup::Missing;
@@ -42,24 +81,75 @@ impl Store {
             self.metrics.evicted_ttl.increment(1);
             return Lookup::Missing;
         }
-        core.index.touch(key);
+        if is_use {
+            self.touch(&mut core, key);
+        }
         Lookup::OnDevice(medium, chunk)
     }
 
     /// Returns the chunk if it is waiting to be written, `Ok(None)` on a miss, or `Err` if it needs [`Store::read`].
     pub fn in_memory(&self, key: &ChunkKey) -> Result<Option<Bytes>, OnDevice> {
-        match self.look_up(key) {
+        match self.look_up(key, true) {
             Lookup::Missing => Ok(None),
             Lookup::InMemory(bytes) => Ok(Some(bytes)),
             Lookup::OnDevice(..) => Err(OnDevice),
         }
     }
 
+    /// Returns a pending or stored chunk, and promotes it to RAM. Concurrent calls share one device read.
+    pub(crate) async fn get(self: &Arc<Self>, key: ChunkKey, fill: Fill) -> Option<(Bytes, Tier)> {
+        let at = match self.look_up(&key, true) {
+            Lookup::Missing => return None,
+            Lookup::InMemory(bytes) => return Some((bytes, Tier::Ram)),
+            Lookup::OnDevice(_, chunk) => (key, chunk.block),
+        };
+        let share = Share { reads: &self.reads, at, read: self.reads.shared.lock().entry(at).or_default().clone() };
+        let read = async || match self.ram.peek(&key) {
+            // A read that has just ended has promoted the chunk.
+            Some(bytes) => Some((bytes, Tier::Ram)),
+            None => self.on_thread(move |store| store.read_as(&key, fill)).await,
+        };
+        share.read.get_or_init(read).await.clone()
+    }
+
+    /// Reads a range of a stored chunk without promoting it. `None` unless that is cheaper than reading all of it.
+    pub(crate) async fn get_part(self: &Arc<Self>, key: ChunkKey, range: Range<usize>) -> Option<Bytes> {
+        let Lookup::OnDevice(medium, chunk) = self.look_up(&key, true) else { return None };
+        let length = chunk.length() as usize;
+        if range.is_empty() || range.end > length || range.len() > length / 4 {
+            return None;
+        }
+        let part = self.on_thread(move |_| medium.read_part(&key, &chunk, &range)).await?;
+        self.core.lock().index.find(&key).is_some_and(|now| now.block == chunk.block).then_some(part)
+    }
+
+    /// Runs a device read on a blocking thread. `None` also if the store stalls.
+    async fn on_thread<T: Send + 'static>(
+        self: &Arc<Self>,
+        read: impl FnOnce(&Self) -> Option<T> + Send + 'static,
+    ) -> Option<T> {
+        let store = Arc::clone(self);
+        let read = async {
+            let permit = Arc::clone(&self.reads.permits).acquire_owned().await.ok()?;
+            let read = move || {
+                let _permit = permit;
+                read(&store)
+            };
+            // A join error means that the runtime is shutting down or the read panicked. Both count as a miss.
+            tokio::task::spawn_blocking(read).await.ok()?
+        };
+        self.unless_stalled(read).await?
+    }
+
     /// Reads and verifies a chunk, and promotes it to RAM. Blocks on device I/O.
     pub fn read(&self, key: &ChunkKey) -> Option<(Bytes, Tier)> {
+        self.read_as(key, Fill::Read)
+    }
+
+    fn read_as(&self, key: &ChunkKey, fill: Fill) -> Option<(Bytes, Tier)> {
         // Retry if the chunk was moved during the read. That cannot happen often in a row.
         for _ in 0..4 {
-            let (medium, chunk) = match self.look_up(key) {
+            let (medium, chunk) = match self.look_up(key, false) {
                 Lookup::Missing => return None,
                 Lookup::InMemory(bytes) => return Some((bytes, Tier::Ram)),
                 Lookup::OnDevice(medium, chunk) => (medium, chunk),
@@ -83,7 +173,8 @@ impl Store {
                 }
                 Ok(bytes) => {
                     let expires = (chunk.expires != 0).then(|| u64::from(chunk.expires));
-                    let evicted = self.ram.insert(*key, bytes.clone(), expires);
+                    let evicted =
+                        self.ram.place(*key, bytes.clone(), Placement { expires, ..Placement::default() }, fill);
                     drop(core);
                     self.metrics.evicted_ram.increment(self.ram.finish_eviction(evicted));
                     return Some((bytes, Tier::Nvme));

@@ -4,6 +4,7 @@
 
 use std::{
     io,
+    ops::Range,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -22,6 +23,7 @@ use super::{
         self, BLOCK, Checkpoint, DecodeError, Footer, RECORD_HEADER, Record, RecordKind, SEGMENT_HEADER_BLOCKS,
         SegmentHeader, SummaryEntry, Superblock,
     },
+    pieces,
 };
 
 /// Shorter chunks are copied out of the read buffer, which would otherwise hold much padding in memory.
@@ -89,6 +91,20 @@ impl Medium {
             return Ok(Bytes::copy_from_slice(payload));
         }
         Ok(Bytes::from_owner(buffer).slice(RECORD_HEADER..end))
+    }
+
+    /// Reads and verifies a range within a chunk. `None` if that fails for any reason, which a read of the whole chunk
+    /// then finds.
+    pub(super) fn read_part(&self, key: &ChunkKey, chunk: &Chunk, range: &Range<usize>) -> Option<Bytes> {
+        let (length, first) = (chunk.length() as usize, u64::from(chunk.block));
+        let (table_at, tag) = (pieces::table_at(length)?, self.tag(self.superblock.slot_of(chunk.block)?));
+        let covering = pieces::covering(range, length);
+        let (start, end) = (RECORD_HEADER + covering.start, RECORD_HEADER + covering.end);
+        let buffer = self.device.read(first + (start / BLOCK) as u64, end.div_ceil(BLOCK) - start / BLOCK).ok()?;
+        let last = self.device.read(first + u64::from(chunk.blocks()) - 1, 1).ok()?;
+        let data = buffer.get(start % BLOCK..start % BLOCK + covering.len())?;
+        let part = data.get(range.start - covering.start..range.end - covering.start)?;
+        pieces::verify(last.get(table_at..)?, key, tag, covering.start, data).then(|| Bytes::copy_from_slice(part))
     }
 
     /// Reads the header of the segment in a slot, from the newer of its two copies.
@@ -175,6 +191,11 @@ impl Medium {
     /// # Errors
     /// Device I/O fails.
     pub fn write_summary(&self, slot: u32, tag: u64, end: u32, entries: &[SummaryEntry]) -> io::Result<()> {
+        self.write_footer(slot, &self.write_entries(slot, tag, end, entries)?)
+    }
+
+    /// Writes a summary at block `end`, and returns the footer that puts it into effect.
+    pub(super) fn write_entries(&self, slot: u32, tag: u64, end: u32, entries: &[SummaryEntry]) -> io::Result<Footer> {
         let mut bytes = Vec::with_capacity(entries.len() * layout::SUMMARY_ENTRY);
         entries.iter().for_each(|entry| entry.encode(&mut bytes));
         let blocks = layout::summary_blocks(entries.len());
@@ -183,12 +204,15 @@ impl Medium {
             buffer[..bytes.len()].copy_from_slice(&bytes);
             self.device.write(self.block(slot, end), &buffer)?;
         }
-        let footer = Footer {
+        Ok(Footer {
             tag,
             summary_block: end,
             entries: u32::try_from(entries.len()).expect("fewer entries than blocks"),
             summary_hash: xxh3_64(&bytes),
-        };
+        })
+    }
+
+    pub(super) fn write_footer(&self, slot: u32, footer: &Footer) -> io::Result<()> {
         let mut block = AlignedBuffer::zeroed(1);
         block.copy_from_slice(&footer.encode(self.superblock.uuid));
         self.device.write(self.block(slot, self.superblock.segment_blocks - 1), &block)

@@ -1,6 +1,6 @@
 //! The NVMe tier: a log of segments, an in-memory index and one writer thread.
 //!
-//! * [`insert`] inserts and removes chunks, and [`lookup`] reads them.
+//! * [`insert`] inserts and removes chunks, [`admit`] offers them to the [`policy`], and [`lookup`] reads them.
 //! * [`layout`] defines the on-disk format, which [`medium`] reads and verifies on a [`device`].
 //! * [`writer`] appends to the [`log`]; [`reclaim`] and [`quota`] evict.
 //! * [`watchdog`] ends the waits for a device that hangs.
@@ -36,8 +36,10 @@ use super::{
     ram::Ram,
 };
 
+mod admit;
 pub mod aligned;
 pub mod device;
+pub(crate) mod forecast;
 pub mod index;
 mod insert;
 pub mod layout;
@@ -45,9 +47,12 @@ mod log;
 mod lookup;
 pub mod medium;
 pub mod open;
+mod pieces;
+mod policy;
 mod quota;
 mod reclaim;
 mod recovery;
+pub(crate) mod slices;
 pub(crate) mod watchdog;
 pub mod writer;
 
@@ -80,6 +85,7 @@ struct Pending {
     bytes: Bytes,
     placement: Placement,
     ticket: u64,
+    uses: index::Uses,
 }
 
 /// A job for the writer thread.
@@ -107,17 +113,28 @@ struct Core {
     pending: HashMap<ChunkKey, Pending>,
     pending_pinned: u64,
     queue: VecDeque<Job>,
+    deferred: admit::Backlog,
+    ghosts: policy::Ghosts,
+    /// Whether the log has had to reclaim a segment.
+    has_wrapped: bool,
+    /// The number of removals and replacements so far, and when all tombstones were last durable.
+    removals: u64,
+    synced_removals: u64,
     /// Pinned files, each with the sequence number of its `Pin` record, or 0 until that is written.
     pinned_files: HashMap<u128, u64>,
     /// The pinned files of which this node should hold only some chunks. Not persistent.
     partly_pinned: std::collections::HashSet<u128>,
+    /// The exports that were unpinned while the store had no index.
+    unpinned_exports: Vec<u64>,
     /// Keys that still need a tombstone: corrupt chunks, quota evictions and cancelled insertions.
     pending_tombstones: Vec<ChunkKey>,
     /// The number of tombstones that are not durable yet, for keys that have already left the index.
     unsynced: usize,
     tickets: u64,
     health: Health,
-    /// The store has missed removals, and the writer must abandon it when the device lets it.
+    /// A removal may be missing from the log of the failed store, which must therefore be reopened empty.
+    has_missed_removal: bool,
+    /// The writer must close the store when the device lets it.
     has_timed_out: bool,
 }
 
@@ -128,6 +145,15 @@ impl Core {
             self.pending_pinned = self.pending_pinned.saturating_sub(footprint(pending.bytes.len()));
         }
         Some(pending)
+    }
+
+    fn record_removal(&mut self) {
+        self.removals += 1;
+        self.has_missed_removal |= self.health == Health::Degraded;
+    }
+
+    fn pin_record_bytes(&self) -> u64 {
+        self.pinned_files.len() as u64 * 2 * BLOCK as u64
     }
 
     fn has_ticket(&self, key: &ChunkKey, ticket: u64) -> bool {
@@ -169,6 +195,8 @@ pub struct Store {
     core: Mutex<Core>,
     wake: Condvar,
     queue_space: Arc<Semaphore>,
+    /// Space for deferred chunks, which would otherwise wait behind every insertion.
+    deferred_space: Arc<Semaphore>,
     queue_blocks: u32,
     limits: Limits,
     /// Current quotas in bytes, by export.
@@ -176,6 +204,9 @@ pub struct Store {
     pub(crate) watchdog: Arc<Watchdog>,
     ram: Arc<Ram>,
     metrics: Arc<CacheMetrics>,
+    /// This store's row in the gauges.
+    row: usize,
+    reads: lookup::Reads,
 }
 
 impl std::fmt::Debug for Store {
@@ -188,6 +219,13 @@ impl Store {
     /// The limit on pinned bytes; 0 while the store is degraded.
     fn pin_limit(core: &Core) -> u64 {
         core.medium.as_ref().map_or(0, |medium| log::pin_limit(&medium.superblock))
+    }
+
+    /// Whether a chunk of `length` bytes can be written now.
+    fn accepts(&self, core: &Core, length: usize) -> bool {
+        let blocks = (footprint(length) / BLOCK as u64) as u32;
+        let fits = core.medium.as_ref().is_some_and(|medium| log::fits(&medium.superblock, blocks));
+        core.health == Health::Healthy && fits && !self.is_stalled()
     }
 
     /// Reserves `blocks` blocks in the write queue, waiting if it is full. `None`: the store is stalled.
@@ -254,7 +292,10 @@ impl Store {
     /// Unpins all files that have chunks charged to `export`.
     pub async fn unpin_export(&self, export: u64) {
         let files: Vec<u128> = {
-            let core = self.core.lock();
+            let mut core = self.core.lock();
+            if core.medium.is_none() && !core.unpinned_exports.contains(&export) {
+                core.unpinned_exports.push(export);
+            }
             core.pinned_files.keys().filter(|file| core.index.belongs_to(**file, export)).copied().collect()
         };
         for file in files {
@@ -267,6 +308,10 @@ impl Store {
     pub fn stop(&self) {
         let mut core = self.core.lock();
         core.health = Health::Closing;
+        // A long backlog would delay the shutdown.
+        while core.deferred.bytes > crate::QUEUE_BYTES {
+            core.deferred.pop();
+        }
         self.wake(core);
     }
 
@@ -274,27 +319,54 @@ impl Store {
     pub fn snapshot(&self) -> Snapshot {
         let core = self.core.lock();
         let free = self.queue_space.available_permits() as u64;
+        let deferred = u64::from(admit::DEFERRED_BLOCKS) - self.deferred_space.available_permits() as u64;
         Snapshot {
             usage: core.index.usage().clone(),
             capacity: core.medium.as_ref().map_or(0, |medium| medium.superblock.blocks() * BLOCK as u64),
-            queued: u64::from(self.queue_blocks).saturating_sub(free) * BLOCK as u64,
+            queued: (u64::from(self.queue_blocks).saturating_sub(free) + deferred) * BLOCK as u64 + core.deferred.bytes,
             degraded: core.health == Health::Degraded || self.is_stalled(),
         }
     }
 
+    /// Takes the memory of the index from the RAM tier.
+    fn charge_index(&self) {
+        let core = self.core.lock();
+        let bytes = core.index.estimated_memory() + core.ghosts.memory() as u64;
+        drop(core);
+        self.ram.set_overhead(self.row, bytes);
+    }
+
     /// Memory used by the index, in bytes.
     pub fn index_memory(&self) -> usize {
-        self.core.lock().index.memory()
+        let core = self.core.lock();
+        core.index.memory() + core.ghosts.memory()
     }
 }
 
 /// A snapshot of the store's statistics.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Snapshot {
     pub usage: index::Usage,
     pub capacity: u64,
     pub queued: u64,
     pub degraded: bool,
+}
+
+impl Snapshot {
+    /// The sum of this and another store.
+    pub(crate) fn plus(mut self, other: &Self) -> Self {
+        self.usage.chunks += other.usage.chunks;
+        self.usage.bytes += other.usage.bytes;
+        self.usage.pinned_bytes += other.usage.pinned_bytes;
+        for usage in &other.usage.exports {
+            match self.usage.exports.iter_mut().find(|sum| sum.export == usage.export) {
+                Some(sum) => sum.bytes += usage.bytes,
+                None => self.usage.exports.push(*usage),
+            }
+        }
+        let (capacity, queued) = (self.capacity + other.capacity, self.queued + other.queued);
+        Self { capacity, queued, degraded: self.degraded || other.degraded, ..self }
+    }
 }
 
 /// Builds a record without payload. Its sequence number is assigned when it is appended.

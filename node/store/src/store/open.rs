@@ -6,7 +6,7 @@
 use std::{
     fs::{File, OpenOptions},
     io::{self, Seek, SeekFrom},
-    os::unix::fs::{FileTypeExt, OpenOptionsExt},
+    os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -25,6 +25,8 @@ pub const FILE_NAME: &str = "forebay.cache";
 pub const BYTES_MIN: u64 = 20 << 20;
 /// Block numbers are 32 bits wide.
 const BLOCKS_MAX: u64 = u32::MAX as u64;
+/// The distance between slices. Block numbers within a store are 32 bits wide.
+pub(crate) const STRIDE: u64 = 16 << 40;
 /// Blocks at the start of a device that are searched for the signatures of other formats.
 const PROBE_BLOCKS: usize = 32;
 
@@ -44,6 +46,20 @@ impl StoreOptions {
     /// Options for a store at `path` with the default sizes.
     pub fn at(path: impl Into<PathBuf>) -> Self {
         Self { path: path.into(), bytes: None, segment_bytes: None }
+    }
+}
+
+/// The location and size of one of the stores on a device; see [`super::slices`].
+#[derive(Clone, Debug)]
+pub(crate) struct Slice {
+    pub(crate) options: StoreOptions,
+    pub(crate) number: u64,
+    pub(crate) stride: u64,
+}
+
+impl Slice {
+    pub(super) fn file_name(&self) -> String {
+        if self.number == 0 { FILE_NAME.into() } else { format!("{FILE_NAME}.{}", self.number) }
     }
 }
 
@@ -88,24 +104,36 @@ pub struct Opened {
 /// # Errors
 /// See [`OpenError`].
 pub fn open(options: &StoreOptions, fresh: bool, now: u64) -> Result<Opened, OpenError> {
-    let path = &options.path;
+    open_slice(&Slice { options: options.clone(), number: 0, stride: STRIDE }, fresh, now)
+}
+
+/// As [`open`]. A later slice of a block device may be opened only once the first one is.
+pub(crate) fn open_slice(slice: &Slice, fresh: bool, now: u64) -> Result<Opened, OpenError> {
+    let (options, path) = (&slice.options, &slice.options.path);
     let failed = |source| OpenError::Io { path: path.clone(), source };
     let metadata = std::fs::metadata(path).map_err(|source| OpenError::Missing { path: path.clone(), source })?;
     let block_device = metadata.file_type().is_block_device();
     if !block_device && !metadata.is_dir() {
         return Err(OpenError::NotUsable { path: path.clone() });
     }
-    let at = if block_device { path.clone() } else { path.join(FILE_NAME) };
-    let file = open_file(&at, block_device).map_err(|source| match source.raw_os_error() {
+    let at = if block_device { path.clone() } else { path.join(slice.file_name()) };
+    let start = if block_device { slice.number * slice.stride } else { 0 };
+    let file = open_file(&at, block_device, start == 0).map_err(|source| match source.raw_os_error() {
         Some(libc::EBUSY) => {
             OpenError::Foreign { path: at.clone(), found: "a mounted or otherwise used file system".into() }
         }
         _ => failed(source),
     })?;
-    lock(&file, &at)?;
-    let length = length_of(&file).map_err(failed)?;
-    let device = FileDevice::new(file.try_clone().map_err(failed)?, &at).map_err(failed)?;
-    let found = if length == 0 { None } else { probe(&device, &at, length)? };
+    if start == 0 {
+        lock(&file, &at)?;
+    }
+    let length = length_of(&file).map_err(failed)?.saturating_sub(start);
+    let device = FileDevice::new(file.try_clone().map_err(failed)?, &at).map_err(failed)?.starting_at(start);
+    let found = match (length > 0).then(|| probe(&device, &at, length)) {
+        // The start of the device shows that it is ours, and erasing tools leave the rest as it was.
+        Some(Err(OpenError::Foreign { .. })) if start > 0 => None,
+        probed => probed.transpose()?.flatten(),
+    };
     let found = found.filter(|superblock| !fresh && length >= superblock.blocks() * BLOCK as u64);
     let bytes = wanted_bytes(options, block_device, length, found.as_ref()).map_err(failed)?;
     let layout = geometry(&at, bytes, options.segment_bytes, found.as_ref())?;
@@ -113,21 +141,30 @@ pub fn open(options: &StoreOptions, fresh: bool, now: u64) -> Result<Opened, Ope
         Some(found) if layout.segments == found.segments => found,
         Some(found) if !block_device && layout.segments > found.segments => {
             let grown = Superblock { segments: layout.segments, ..found };
-            allocate(&file, &at, &grown)?;
-            write_superblock(&device, &grown).map_err(failed)?;
-            grown
+            match check_space(&file, &at, bytes).and_then(|()| allocate(&file, &at, &grown)) {
+                Ok(()) => write_superblock(&device, &grown).map(|()| grown).map_err(failed)?,
+                Err(error) => {
+                    tracing::error!(%error, "cannot enlarge the NVMe store; it keeps its size and content");
+                    file.set_len(length).map(|()| found).map_err(failed)?
+                }
+            }
         }
-        _ => format(&file, &device, &at, block_device, Superblock { created: now, ..layout })?,
+        _ => {
+            if !block_device {
+                check_space(&file, &at, bytes)?;
+            }
+            format(&file, &device, &at, block_device, Superblock { created: now, ..layout })?
+        }
     };
     Ok(Opened { device: Arc::new(device), superblock, session: uuid::Uuid::new_v4().as_u64_pair().0 })
 }
 
 /// Opens with O_DIRECT, and falls back to buffered I/O if the file system does not support it.
-fn open_file(at: &Path, block_device: bool) -> io::Result<File> {
+fn open_file(at: &Path, block_device: bool, is_exclusive: bool) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(!block_device).mode(0o600);
     // On a block device, O_EXCL without O_CREAT fails if the device is mounted.
-    let exclusive = if block_device { OFlags::EXCL } else { OFlags::empty() };
+    let exclusive = if block_device && is_exclusive { OFlags::EXCL } else { OFlags::empty() };
     let flags = |more: OFlags| i32::try_from((exclusive | more).bits()).unwrap_or(0);
     match options.clone().custom_flags(flags(OFlags::DIRECT)).open(at) {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
@@ -247,6 +284,18 @@ fn geometry(
     let segments = u32::try_from(segments).map_err(|_| too_small())?;
     let uuid = found.map_or_else(|| uuid::Uuid::new_v4().as_u128(), |found| found.uuid);
     Ok(Superblock { uuid, segment_blocks, segments, created: 0 })
+}
+
+/// Refuses a size beyond the free space. A failing allocation would first take all of that, also from the data directory.
+fn check_space(file: &File, at: &Path, bytes: u64) -> Result<(), OpenError> {
+    let failed = |source| OpenError::Io { path: at.to_path_buf(), source };
+    let space = rustix::fs::fstatvfs(file).map_err(|errno| failed(errno.into()))?;
+    let available = space.f_bavail * space.f_frsize + file.metadata().map_err(failed)?.blocks() * 512;
+    // Some file systems report no size.
+    if space.f_blocks > 0 && bytes > available {
+        return Err(OpenError::NoSpace { path: at.to_path_buf(), bytes });
+    }
+    Ok(())
 }
 
 /// Preallocates the file, so that a lack of space is detected now instead of during a write.

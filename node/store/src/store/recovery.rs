@@ -4,7 +4,8 @@
 //!
 //! * Records are applied in sequence order, so the latest record for a key wins.
 //! * Sequence numbers have no gaps. If a missing record may have been a tombstone, everything older is discarded: a
-//!   lost chunk is only a miss, whereas a resurrected chunk would be wrong data.
+//!   lost chunk is only a miss, whereas a resurrected chunk would be wrong data. The exception is the tail after the
+//!   checkpoint, which a power cut tears, and whose tombstones were not acknowledged.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -139,12 +140,16 @@ struct Replay<'a> {
     pinned_files: HashMap<u128, u64>,
     damaged: u64,
     last_record: u64,
+    /// Records with a higher sequence number may be missing without harm.
+    durable_until: u64,
     /// Segments with a lower sequence number must be discarded, because a later tombstone may have been lost.
     discard_before: u64,
     /// The segment and the entry that are being applied.
     position: (u64, usize),
     /// Entries of the current segment before this index must be discarded.
     keep_from: usize,
+    /// The tombstone lists in the tail whose keys were not written.
+    torn: Vec<u64>,
     /// Segments that need a new summary, each with the summary's first block and entries.
     reseal: Vec<(Sealed, u32, Vec<SummaryEntry>)>,
 }
@@ -158,9 +163,11 @@ impl<'a> Replay<'a> {
             pinned_files: HashMap::new(),
             damaged: 0,
             last_record: 0,
+            durable_until: u64::MAX,
             discard_before: 0,
             position: (0, 0),
             keep_from: 0,
+            torn: Vec::new(),
             reseal: Vec::new(),
         }
     }
@@ -177,6 +184,9 @@ impl<'a> Replay<'a> {
                 let at = at * READERS + offset;
                 self.position = (segment.sequence, 0);
                 self.keep_from = 0;
+                if at + 1 == live.len() {
+                    self.durable_until = self.medium.checkpoint()?;
+                }
                 if at > 0 && live[at - 1].sequence + 1 != segment.sequence {
                     gaps += 1;
                     self.discard_older();
@@ -199,6 +209,13 @@ impl<'a> Replay<'a> {
     }
 
     fn apply_segment(&mut self, segment: Sealed, contents: Contents, end: Option<u64>) -> io::Result<()> {
+        if contents.entries.first().is_some_and(|entry| entry.record.sequence < segment.first_record) {
+            // A renewed segment has lost the summary that says which records are live. It held no tombstone.
+            self.damaged += 1;
+            let at = contents.summary_at.or(contents.entries.last().map(|last| last.block + last.record.blocks()));
+            self.reseal.extend(at.map(|at| (segment, at, Vec::new())));
+            return Ok(());
+        }
         let mut expected = (segment.first_record, SEGMENT_HEADER_BLOCKS);
         for (at, entry) in contents.entries.iter().enumerate() {
             self.position = (segment.sequence, at);
@@ -213,9 +230,10 @@ impl<'a> Replay<'a> {
             self.check_gap(expected, end, contents.summary_at);
         }
         self.last_record = self.last_record.max(expected.0.saturating_sub(1));
-        if contents.scanned || self.keep_from > 0 {
+        if contents.scanned || self.keep_from > 0 || !self.torn.is_empty() {
             let at = contents.summary_at.unwrap_or(expected.1);
-            self.reseal.push((segment, at, contents.entries[self.keep_from..].to_vec()));
+            let kept = contents.entries[self.keep_from..].iter().filter(|it| !self.torn.contains(&it.record.sequence));
+            self.reseal.push((segment, at, kept.copied().collect()));
         }
         Ok(())
     }
@@ -224,7 +242,7 @@ impl<'a> Replay<'a> {
     /// must have been a chunk, and costs only a miss. Any other gap may hide a tombstone.
     fn check_gap(&mut self, (sequence, block): (u64, u32), found: u64, at: Option<u32>) {
         let missing = found.saturating_sub(sequence);
-        if missing == 0 {
+        if missing == 0 || sequence > self.durable_until {
             return;
         }
         let blocks = at.map(|at| at.saturating_sub(block));
@@ -255,7 +273,7 @@ impl<'a> Replay<'a> {
             }
             RecordKind::FileTombstone => {
                 self.pinned_files.remove(&key.file);
-                for (key, _) in self.index.of_file(key.file, None) {
+                for (key, _) in self.index.of_file(key.file, None).into_iter().rev() {
                     self.index.remove(&key);
                 }
             }
@@ -271,6 +289,7 @@ impl<'a> Replay<'a> {
                 Some(keys) => keys.iter().for_each(|key| {
                     self.index.remove(key);
                 }),
+                None if record.sequence > self.durable_until => self.torn.push(record.sequence),
                 None => self.discard_older(),
             },
         }

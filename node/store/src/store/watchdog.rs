@@ -1,7 +1,7 @@
 //! Deadlines for calls to the device. A system call cannot be cancelled, so its waiters give up instead.
 //!
 //! While a call is overdue the store is *stalled*: reads miss, new chunks stay in RAM, and removals are queued without
-//! waiting. Its content survives that. If the stall lasts, the store is abandoned as after an error.
+//! waiting. Its content survives that. If the stall lasts, the store is closed as after an error.
 
 use std::{
     collections::BTreeMap,

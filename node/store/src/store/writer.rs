@@ -1,15 +1,15 @@
 //! The writer thread, which owns the log and tracks the store's health. A write error never fails an insertion.
 //!
-//! After an error the store is abandoned with all its content: the superblock gets a new UUID if it can still be
-//! written, and the store is later reopened empty. Keeping the content would require tracking all removals during the
-//! outage.
+//! After an error the store is closed, and later recovered as after a crash, which costs at most the segment that was
+//! being written. If it has missed a removal, or keeps failing, it is abandoned with all its content instead: the
+//! superblock gets a new UUID if it can still be written, and the store is reopened empty.
 
 use std::{
     collections::{HashMap, VecDeque},
     io,
     sync::Arc,
     thread::JoinHandle,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use forebay_telemetry::panics::permanent_thread;
@@ -17,19 +17,28 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::Semaphore;
 
 use super::{
-    Core, Health, Job, Limits, Store,
+    Core, Health, Job, Limits, Snapshot, Store,
     layout::{BLOCK, CHUNK_RECORD_DEFAULTS, Record, RecordKind, Superblock, TOMBSTONES_MAX, encode_keys},
-    log::{Commit, Log},
+    log::{Commit, FREE_TARGET, Log, usable_bytes},
     medium::Medium,
     open::{OpenError, Opened, write_superblock},
     quota::Quotas,
     recovery::{self, Recovered},
     watchdog::Watchdog,
 };
-use crate::{key::ChunkKey, metrics::CacheMetrics, ram::Ram};
+use crate::{
+    key::ChunkKey,
+    metrics::{CacheMetrics, Row},
+    ram::Ram,
+};
 
 /// Jobs taken from the queue at once.
 const JOB_BATCH: usize = 256;
+
+const RETRY_MAX: Duration = Duration::from_secs(10);
+/// A store is emptied at this many failures without a pause of this many seconds between them.
+const FAILURES_MAX: u32 = 3;
+const FAILURES_FORGOTTEN_SECONDS: u64 = 3600;
 
 /// Opens the store, and empties it if the argument is `true`.
 pub type Opener = Box<dyn Fn(bool) -> Result<Opened, OpenError> + Send>;
@@ -39,6 +48,10 @@ struct Writer {
     opener: Opener,
     log: Option<Log>,
     quotas: Quotas,
+    /// The number of recent failures, and the time of the last one.
+    failures: (u32, u64),
+    /// When the failed store may next be reopened.
+    reopen_at: Instant,
 }
 
 impl Store {
@@ -60,13 +73,20 @@ impl Store {
         metrics.recovered_damage.increment(recovered.damaged);
         let queue_blocks = u32::try_from(limits.queue_bytes / BLOCK as u64).unwrap_or(u32::MAX).clamp(2, 1 << 28);
         let unwritten = recovered.pinned_files.iter().filter(|(_, written)| **written == 0);
-        let queue = unwritten.map(|(file, _)| pin_job(*file)).collect();
+        let queue = unwritten.map(|(file, _)| pin_job(*file, true)).collect();
         let core = Core {
             index: recovered.index,
             medium: Some(Arc::clone(&recovered.log.medium)),
             pending: HashMap::new(),
             pending_pinned: 0,
             queue,
+            deferred: Default::default(),
+            ghosts: Default::default(),
+            has_wrapped: recovered.log.free.len() <= FREE_TARGET,
+            unpinned_exports: Vec::new(),
+            removals: 0,
+            synced_removals: 0,
+            has_missed_removal: false,
             pinned_files: recovered.pinned_files,
             partly_pinned: Default::default(),
             pending_tombstones: Vec::new(),
@@ -75,19 +95,31 @@ impl Store {
             health: Health::Healthy,
             has_timed_out: false,
         };
+        ram.epochs.add_capacity(usable_bytes(&recovered.log.medium.superblock));
         let store = Arc::new(Self {
             core: Mutex::new(core),
             wake: Condvar::new(),
             queue_space: Arc::new(Semaphore::new(queue_blocks as usize)),
+            deferred_space: Arc::new(Semaphore::new(super::admit::DEFERRED_BLOCKS as usize)),
             queue_blocks,
             quotas: Mutex::new(limits.quotas.clone()),
             limits,
             watchdog,
             ram,
+            row: metrics.add_row(),
             metrics,
+            reads: Default::default(),
         });
-        store.metrics.degraded.set(0.0);
-        let writer = Writer { store: Arc::clone(&store), opener, log: Some(recovered.log), quotas: Quotas::default() };
+        store.publish();
+        store.charge_index();
+        let writer = Writer {
+            store: Arc::clone(&store),
+            opener,
+            log: Some(recovered.log),
+            quotas: Quotas::default(),
+            failures: (0, 0),
+            reopen_at: Instant::now(),
+        };
         let thread = std::thread::Builder::new()
             .name("cache-writer".into())
             .spawn(move || permanent_thread("the writer of the NVMe store", || writer.run()));
@@ -103,8 +135,11 @@ fn read_store(opened: Opened, now: u64, watchdog: &Arc<Watchdog>) -> Result<Reco
         .map_err(|source| OpenError::Io { path: std::path::PathBuf::from("(reading the store)"), source })
 }
 
-fn pin_job(file: u128) -> Job {
-    let record = super::control(RecordKind::Pin, ChunkKey { file, version: 0, index: 0 });
+fn pin_job(file: u128, pinned: bool) -> Job {
+    let record = super::control(
+        if pinned { RecordKind::Pin } else { RecordKind::Unpin },
+        ChunkKey { file, version: 0, index: 0 },
+    );
     Job::Control { record, space: None, done: None, unsynced: 0 }
 }
 
@@ -121,13 +156,17 @@ impl Writer {
                 self.degrade(&io::ErrorKind::TimedOut.into());
             }
             self.store.publish();
-            if closing && self.store.core.lock().queue.is_empty() {
+            let core = self.store.core.lock();
+            if closing && core.queue.is_empty() && core.deferred.is_empty() {
                 break;
             }
         }
         if let Some(log) = self.log.as_mut() {
             let result = log.seal(&self.store);
             self.degrade_on_error(result);
+        } else if self.has_missed_removal() {
+            // Best effort, so that the next start does not restore removed chunks.
+            drop(self.store.watchdog.run(|| (self.opener)(true)));
         }
     }
 
@@ -135,9 +174,11 @@ impl Writer {
     /// whether the store is closing.
     fn next_jobs(&self) -> (VecDeque<Job>, Vec<ChunkKey>, bool) {
         let mut core = self.store.core.lock();
+        self.store.queue_deferred(&mut core);
         if core.queue.is_empty() && core.pending_tombstones.is_empty() && core.health != Health::Closing {
-            self.store.wake.wait_for(&mut core, self.store.limits.retry.min(Duration::from_secs(10)));
+            self.store.wake.wait_for(&mut core, self.store.limits.retry.min(RETRY_MAX));
         }
+        self.store.queue_deferred(&mut core);
         let count = core.queue.len().min(JOB_BATCH);
         let jobs = core.queue.drain(..count).collect();
         (jobs, std::mem::take(&mut core.pending_tombstones), core.health == Health::Closing)
@@ -202,34 +243,61 @@ impl Writer {
     fn degrade(&mut self, error: &io::Error) {
         let Some(log) = self.log.take() else { return };
         self.store.metrics.errors_write.increment(1);
-        self.store.metrics.degraded.set(1.0);
         tracing::error!(
             %error,
-            "NVMe store failed; caching in RAM only. Check the device and its free space. Retrying every {} s with \
-             an empty store",
-            self.store.limits.retry.as_secs()
+            "NVMe store failed; caching without it. Check the device and its free space. Retrying every {} s",
+            self.store.limits.retry.min(RETRY_MAX).as_secs()
         );
+        self.count_failure();
         let mut core = self.store.core.lock();
         if core.health == Health::Healthy {
             core.health = Health::Degraded;
         }
         let dropped = (std::mem::take(&mut core.index), core.medium.take(), core.queue.drain(..).collect::<Vec<_>>());
         let pending = std::mem::take(&mut core.pending);
-        core.pending_pinned = 0;
+        (core.pending_pinned, core.has_wrapped) = (0, false);
+        core.deferred = Default::default();
         core.pinned_files.values_mut().for_each(|written| *written = 0);
         core.pending_tombstones.clear();
+        core.has_missed_removal |= core.unsynced > 0 && core.removals != core.synced_removals;
+        let is_abandoned = core.has_missed_removal;
         (core.unsynced, core.has_timed_out) = (0, false);
         drop(core);
-        let renamed = Superblock { uuid: uuid::Uuid::new_v4().as_u128(), ..log.medium.superblock };
-        // Best effort on a failed device. This matters only if the process restarts before the store is reopened.
-        write_superblock(log.medium.device.as_ref(), &renamed).ok();
+        self.store.publish();
+        if is_abandoned {
+            let renamed = Superblock { uuid: uuid::Uuid::new_v4().as_u128(), ..log.medium.superblock };
+            // Best effort on a failed device. This matters only if the process restarts before the store is reopened.
+            write_superblock(log.medium.device.as_ref(), &renamed).ok();
+        }
         // Dropping these wakes the callers that wait for a sync or for queue space.
         drop((log, dropped, pending));
     }
 
+    fn has_missed_removal(&self) -> bool {
+        self.store.core.lock().has_missed_removal
+    }
+
+    fn count_failure(&mut self) {
+        let ((count, last), now) = (self.failures, (self.store.limits.clock)());
+        self.failures = (if now < last + FAILURES_FORGOTTEN_SECONDS { count + 1 } else { 1 }, now);
+    }
+
     fn reopen(&mut self) {
+        if Instant::now() < self.reopen_at {
+            return;
+        }
+        self.reopen_at = Instant::now() + self.store.limits.retry.min(RETRY_MAX);
         let now = (self.store.limits.clock)();
-        let recovered = match (self.opener)(true).and_then(|opened| read_store(opened, now, &self.store.watchdog)) {
+        let is_fresh = self.has_missed_removal() || self.failures.0 >= FAILURES_MAX;
+        // A device that accepts no write at all is down, which says nothing about its content.
+        let is_writable =
+            |opened: &Opened| self.store.watchdog.run(|| write_superblock(opened.device.as_ref(), &opened.superblock));
+        let unwritable = |source| OpenError::Io { path: "(writing the superblock)".into(), source };
+        let opened =
+            (self.opener)(is_fresh).and_then(|opened| is_writable(&opened).map(|()| opened).map_err(unwritable));
+        let recovered =
+            opened.and_then(|it| read_store(it, now, &self.store.watchdog).inspect_err(|_| self.count_failure()));
+        let Recovered { mut index, pinned_files, log, .. } = match recovered {
             Ok(recovered) => recovered,
             Err(error) => {
                 self.store.metrics.errors_open.increment(1);
@@ -238,18 +306,29 @@ impl Writer {
             }
         };
         let mut core = self.store.core.lock();
-        if core.health != Health::Degraded {
+        if core.health != Health::Degraded || core.has_missed_removal && !is_fresh {
             return;
         }
-        core.medium = Some(Arc::clone(&recovered.log.medium));
-        core.health = Health::Healthy;
-        let pinned: Vec<u128> = core.pinned_files.keys().copied().collect();
-        core.queue.extend(pinned.into_iter().map(pin_job));
+        // Pins may have changed meanwhile.
+        for export in std::mem::take(&mut core.unpinned_exports) {
+            core.pinned_files.retain(|file, _| !index.belongs_to(*file, export));
+        }
+        let unpinned = pinned_files.keys().filter(|file| !core.pinned_files.contains_key(file));
+        let mut changes: Vec<_> = unpinned.map(|file| (*file, false)).collect();
+        for (file, written) in &mut core.pinned_files {
+            *written = pinned_files.get(file).copied().unwrap_or(0);
+            changes.extend((*written == 0).then_some((*file, true)));
+        }
+        for (file, pinned) in changes {
+            index.of_file(file, None).iter().for_each(|(key, _)| index.pin(key, pinned));
+            core.queue.push_back(pin_job(file, pinned));
+        }
+        let chunks = index.usage().chunks;
+        (core.index, core.medium, core.health) = (index, Some(Arc::clone(&log.medium)), Health::Healthy);
+        (core.has_wrapped, core.has_missed_removal) = (log.free.len() <= FREE_TARGET, false);
         drop(core);
-        self.log = Some(recovered.log);
-        self.quotas = Quotas::default();
-        self.store.metrics.degraded.set(0.0);
-        tracing::info!("NVMe store recovered and is empty");
+        (self.log, self.quotas) = (Some(log), Quotas::default());
+        tracing::info!(chunks, "NVMe store recovered");
     }
 }
 
@@ -271,12 +350,8 @@ impl Store {
 
     /// Sets the gauges.
     pub fn publish(&self) {
-        let now = self.snapshot();
-        self.metrics.nvme.bytes.set(now.usage.bytes as f64);
-        self.metrics.nvme.chunks.set(now.usage.chunks as f64);
-        self.metrics.nvme.capacity.set(now.capacity as f64);
-        self.metrics.pinned_bytes.set(now.usage.pinned_bytes as f64);
-        self.metrics.queue_bytes.set(now.queued as f64);
-        self.metrics.degraded.set(f64::from(u8::from(now.degraded)));
+        let Snapshot { usage, capacity, queued, degraded: is_degraded } = self.snapshot();
+        let (bytes, chunks, pinned) = (usage.bytes, usage.chunks, usage.pinned_bytes);
+        self.metrics.publish(self.row, Row { bytes, chunks, capacity, pinned, queued, is_degraded });
     }
 }

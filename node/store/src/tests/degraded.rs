@@ -50,6 +50,28 @@ async fn a_failed_write_degrades_the_store_to_ram_and_it_comes_back_empty() {
 }
 
 #[tokio::test]
+async fn failed_write_costs_no_stored_chunk_unless_the_device_keeps_failing() {
+    let device = formatted(&superblock(64, 16));
+    let cache = without_ram(&device);
+    cache.pin_file(1, true).await.unwrap();
+    for index in 0..100 {
+        cache.insert(key(u128::from(index % 2), index), content(1, 3000), durable()).await.unwrap();
+    }
+    for chunks in [100, 100, 0] {
+        cache.flush().await.unwrap();
+        let errors = cache.stats().store_errors;
+        device.fail_writes.store(true, Ordering::Relaxed);
+        cache.insert(key(2, 0), content(2, 3000), durable()).await.unwrap();
+        // The outage outlasts several attempts to reopen the store.
+        eventually(|| cache.stats().store_errors > errors + 4).await;
+        cache.unpin_export(durable().export).await;
+        device.fail_writes.store(false, Ordering::Relaxed);
+        eventually(|| !cache.stats().degraded).await;
+        assert_eq!((cache.stats().nvme.chunks, cache.stats().pinned_bytes), (chunks, 0));
+    }
+}
+
+#[tokio::test]
 async fn a_failed_read_is_a_miss_and_the_chunk_is_there_when_reads_work_again() {
     let device = formatted(&superblock(256, 8));
     let cache = without_ram(&device);
@@ -129,7 +151,7 @@ async fn hung_device_blocks_no_caller_and_loses_its_content_only_if_it_stays_hun
         };
         tokio::join!(waits, async {
             eventually(|| device.has_blocked.load(Ordering::Relaxed)).await;
-            cache.store.as_ref().unwrap().watchdog.advance(time);
+            cache.stores.running().next().unwrap().watchdog.advance(time);
         });
         assert!(cache.stats().degraded);
         assert_eq!(cache.get(&key(1, 0)).await, None);

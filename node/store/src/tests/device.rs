@@ -32,6 +32,9 @@ pub struct TestDevice {
     pub has_blocked: AtomicBool,
     pub write_delay_ms: AtomicU64,
     pub writes: AtomicU64,
+    pub read_blocks: AtomicU64,
+    /// While it is set, each write adds the image that a power cut would leave.
+    pub power_cuts: Mutex<Option<(Rng, Vec<Vec<u8>>)>>,
     pub sessions: AtomicU64,
 }
 
@@ -89,6 +92,7 @@ impl Device for TestDevice {
         if self.fail_reads.load(Ordering::Relaxed) {
             return Err(io::Error::from_raw_os_error(libc::EIO));
         }
+        self.read_blocks.fetch_add(blocks as u64, Ordering::Relaxed);
         let image = self.image.lock();
         let at = usize::try_from(block).unwrap() * BLOCK;
         let bytes = image.current.get(at..at + blocks * BLOCK).ok_or(io::ErrorKind::UnexpectedEof)?;
@@ -112,6 +116,10 @@ impl Device for TestDevice {
         let at = usize::try_from(block).unwrap() * BLOCK;
         image.current[at..at + bytes.len()].copy_from_slice(bytes);
         image.unsynced.extend((0..bytes.len() / BLOCK).map(|more| block + more as u64));
+        drop(image);
+        if let Some((rng, images)) = &mut *self.power_cuts.lock() {
+            images.push(self.after_power_cut(rng));
+        }
         Ok(())
     }
 

@@ -19,9 +19,13 @@ mod behaviour;
 mod codec;
 mod degraded;
 mod device;
+mod devices;
 mod files;
+mod full;
 mod kill;
 mod measure;
+mod parts;
+mod renewal;
 mod simulation;
 
 use device::TestDevice;

@@ -1,0 +1,207 @@
+//! Offers clients' chunks to the store, which declines those that are not worth an eviction, and never makes a client
+//! wait long for the device.
+//!
+//! A chunk that finds the write queue full is *deferred*: the writer takes it from RAM later, if it is still there.
+
+use std::{
+    collections::VecDeque,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::{Core, Health, Job, Store, footprint, index::Uses, layout::BLOCK, log};
+use crate::{
+    epochs::EPOCHS_PER_CAPACITY,
+    key::{CHUNK_MAX, ChunkKey, Placement},
+};
+
+/// How long an offer waits for the write queue, unless the device is already behind. That outlasts the sync at the end
+/// of a segment.
+const QUEUE_WAIT: Duration = Duration::from_millis(250);
+/// The number of deferred chunks. Beyond it the oldest one is not written.
+const DEFERRED_MAX: usize = 16 << 10;
+/// The blocks of deferred chunks that the writer takes at once. They cover the largest chunk.
+pub(super) const DEFERRED_BLOCKS: u32 = (CHUNK_MAX / BLOCK) as u32 + 1;
+
+/// An admitted chunk that waits in RAM for space in the write queue.
+#[derive(Debug)]
+pub(super) struct Deferred {
+    key: ChunkKey,
+    placement: Placement,
+    uses: Uses,
+    /// `Core::removals` at its admission.
+    removals: u64,
+    /// Its bytes on the device.
+    footprint: u64,
+}
+
+/// The deferred chunks, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct Backlog {
+    chunks: VecDeque<Deferred>,
+    pub(super) bytes: u64,
+}
+
+impl Backlog {
+    pub(super) fn is_empty(&self) -> bool {
+        self.chunks.is_empty()
+    }
+
+    fn push(&mut self, chunk: Deferred) {
+        self.bytes += chunk.footprint;
+        self.chunks.push_back(chunk);
+    }
+
+    pub(super) fn pop(&mut self) -> Option<Deferred> {
+        self.chunks.pop_front().inspect(|chunk| self.bytes -= chunk.footprint)
+    }
+}
+
+impl Core {
+    /// The bytes for unpinned chunks.
+    pub(super) fn unpinned_space(&self) -> u64 {
+        let usable = self.medium.as_ref().map_or(0, |medium| log::usable_bytes(&medium.superblock));
+        usable.saturating_sub(self.index.usage().pinned_bytes + self.pin_record_bytes())
+    }
+
+    /// Whether new chunks displace others: the log has wrapped, and removals have left little dead space.
+    fn is_full(&self) -> bool {
+        let usage = self.index.usage();
+        self.has_wrapped && usage.bytes - usage.pinned_bytes >= self.unpinned_space() / 4 * 3
+    }
+}
+
+impl Store {
+    pub(crate) fn is_full(&self) -> bool {
+        self.core.lock().is_full()
+    }
+
+    /// Whether less than half of the store is in use, or it has data that has been idle for long.
+    pub(crate) fn has_spare_room(&self) -> bool {
+        let core = self.core.lock();
+        let usage = core.index.usage();
+        let space = core.unpinned_space();
+        usage.bytes - usage.pinned_bytes < space / 2
+            || core.index.ages.admits(EPOCHS_PER_CAPACITY as u32, self.ram.epochs.now(), space)
+    }
+
+    pub(crate) fn is_healthy(&self) -> bool {
+        self.core.lock().health == Health::Healthy && !self.is_stalled()
+    }
+
+    /// Records a read of a chunk that was served from RAM. Returns whether this store has it.
+    pub(crate) fn record_read(&self, key: &ChunkKey) -> bool {
+        let mut core = self.core.lock();
+        let (is_stored, now) = (self.touch(&mut core, key), self.ram.epochs.now());
+        if !is_stored && core.ghosts.take(key, now).is_some() {
+            core.ghosts.insert(key, now, now);
+        }
+        is_stored
+    }
+
+    pub(super) fn touch(&self, core: &mut Core, key: &ChunkKey) -> bool {
+        let now = self.ram.epochs.now();
+        let before = core.index.change(key, |chunk| chunk.read(now));
+        before.inspect(|chunk| self.ram.epochs.advance(if chunk.used == now { 0 } else { chunk.footprint() })).is_some()
+    }
+
+    /// Offers a chunk that a client is reading or is expected to read, and that has been inserted into RAM.
+    pub(crate) async fn offer(&self, key: ChunkKey, bytes: Bytes, placement: Placement, uses: Uses) {
+        self.supersede(key.file, key.version);
+        let Some(chunk) = self.admit(key, bytes.len(), placement, uses) else { return };
+        let mut space = self.try_reserve(bytes.len());
+        if space.is_none() && self.core.lock().deferred.is_empty() {
+            let (started, blocks) = (Instant::now(), self.queue_share(bytes.len()));
+            let waiting = tokio::time::timeout(QUEUE_WAIT, Arc::clone(&self.queue_space).acquire_many_owned(blocks));
+            space = waiting.await.ok().and_then(Result::ok);
+            self.metrics.waited(started.elapsed());
+        }
+        self.queue_or_defer(chunk, bytes, space);
+    }
+
+    /// As [`Store::offer`], without any wait. The chunk has waited in RAM, so its version may not be the current one.
+    pub(crate) fn offer_now(&self, key: ChunkKey, bytes: Bytes, placement: Placement) {
+        if let Some(chunk) = self.admit(key, bytes.len(), placement, Uses::One) {
+            let space = self.try_reserve(bytes.len());
+            self.queue_or_defer(chunk, bytes, space);
+        }
+    }
+
+    /// Applies the admission policy. Chunks of pinned files are exempt from it.
+    fn admit(&self, key: ChunkKey, length: usize, placement: Placement, uses: Uses) -> Option<Deferred> {
+        let mut core = self.core.lock();
+        if !self.accepts(&core, length) || core.pending.contains_key(&key) || self.touch(&mut core, &key) {
+            return None;
+        }
+        self.ram.epochs.advance(footprint(length));
+        let now = self.ram.epochs.now();
+        let interval = core.ghosts.take(&key, now);
+        let is_exempt = placement.pinned || core.pinned_files.contains_key(&key.file) || !core.is_full();
+        if !is_exempt && interval.is_some_and(|interval| !core.index.ages.admits(interval, now, core.unpinned_space()))
+        {
+            core.ghosts.insert(&key, now, now);
+            self.metrics.declined_policy.increment(1);
+            return None;
+        }
+        Some(Deferred {
+            key,
+            placement,
+            uses: if interval.is_some() { Uses::Several } else { uses },
+            removals: core.removals,
+            footprint: footprint(length),
+        })
+    }
+
+    fn queue_share(&self, length: usize) -> u32 {
+        ((footprint(length) / BLOCK as u64) as u32).min(self.queue_blocks)
+    }
+
+    fn try_reserve(&self, length: usize) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.queue_space).try_acquire_many_owned(self.queue_share(length)).ok()
+    }
+
+    fn queue_or_defer(&self, chunk: Deferred, bytes: Bytes, space: Option<OwnedSemaphorePermit>) {
+        let mut core = self.core.lock();
+        if core.health != Health::Healthy {
+            return;
+        }
+        match space {
+            // Without its copy in RAM the chunk may have been removed or replaced meanwhile.
+            Some(space) => match self.ram.peek(&chunk.key) {
+                Some(bytes) => self.queue_write(&mut core, chunk, bytes, space),
+                None if core.removals == chunk.removals => self.queue_write(&mut core, chunk, bytes, space),
+                None => self.metrics.declined_busy.increment(1),
+            },
+            None => {
+                if core.deferred.chunks.len() == DEFERRED_MAX {
+                    core.deferred.pop();
+                    self.metrics.declined_busy.increment(1);
+                }
+                core.deferred.push(chunk);
+            }
+        }
+        self.wake(core);
+    }
+
+    fn queue_write(&self, core: &mut Core, chunk: Deferred, bytes: Bytes, space: OwnedSemaphorePermit) {
+        // A chunk beyond the pin limit is reported when its file is pinned again.
+        let (ticket, _) = self.register(core, chunk.key, bytes, chunk.placement, chunk.uses);
+        core.queue.push_back(Job::Write { key: chunk.key, ticket, space });
+    }
+
+    /// Queues deferred chunks while there is space.
+    pub(super) fn queue_deferred(&self, core: &mut Core) {
+        while let Some(blocks) = core.deferred.chunks.front().map(|chunk| (chunk.footprint / BLOCK as u64) as u32)
+            && let Ok(space) = Arc::clone(&self.deferred_space).try_acquire_many_owned(blocks)
+            && let Some(chunk) = core.deferred.pop()
+        {
+            match self.ram.peek(&chunk.key) {
+                Some(bytes) => self.queue_write(core, chunk, bytes, space),
+                None => self.metrics.declined_busy.increment(1),
+            }
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! Tests of admission and eviction in a store that is full.
+
+use std::sync::{Arc, atomic::Ordering};
+
+use bytes::Bytes;
+
+use super::{Rng, cache_on, durable, formatted, key, options, superblock};
+use crate::{Cache, CacheOptions, ChunkKey, FORECAST_SIZES, Fill, Placement, Tier, ram::weight_of};
+
+/// Chunks of one block in a store of 32 segments, and how many of them it holds.
+static DATA: [u8; 3000] = [7; 3000];
+const HELD: u32 = 30 * 31;
+
+fn full_cache() -> Arc<Cache> {
+    scaled_cache(1.0)
+}
+
+fn scaled_cache(size: f64) -> Arc<Cache> {
+    cache_on(&formatted(&superblock(36, 2 + (30.0 * size) as u32)), &options(u64::from(HELD) / 12 * weight_of(3000)))
+}
+
+/// Reads files as a client would, and returns the share that missed.
+async fn play(cache: &Arc<Cache>, files: impl IntoIterator<Item = u32>) -> f64 {
+    let (mut reads, mut misses) = (0, 0);
+    for file in files {
+        reads += 1;
+        cache.note_served(4096);
+        if cache.get(&key(file.into(), 0)).await.is_none() {
+            misses += 1;
+            cache.admit(key(file.into(), 0), Bytes::from_static(&DATA), durable(), Fill::Read).await;
+            cache.flush().await.unwrap();
+        }
+    }
+    f64::from(misses) / f64::from(reads)
+}
+
+fn shuffled(files: std::ops::Range<u32>, rng: &mut Rng) -> Vec<u32> {
+    let mut files: Vec<_> = files.collect();
+    rng.shuffle(&mut files);
+    files
+}
+
+fn seeded() -> Rng {
+    let seed = std::env::var("FOREBAY_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
+    println!("seed {seed}");
+    Rng::with_seed(seed)
+}
+
+#[tokio::test]
+async fn loops_and_shuffled_epochs_beyond_the_store_mostly_hit() {
+    let mut rng = seeded();
+    for (is_shuffled, tenths, limit) in [(false, 12, 0.35), (true, 12, 0.35), (false, 20, 0.65), (true, 20, 0.75)] {
+        let (cache, files) = (full_cache(), 0..HELD * tenths / 10);
+        for pass in 1..=6 {
+            let order = if is_shuffled { shuffled(files.clone(), &mut rng) } else { files.clone().collect() };
+            let missed = play(&cache, order).await;
+            println!("shuffled {is_shuffled}, {tenths} tenths, pass {pass}: {missed:.2}");
+            assert!(pass < 3 || missed <= limit);
+        }
+    }
+}
+
+/// Files of twice the store, drawn by Zipf's law.
+fn zipf(count: u32, rng: &mut Rng) -> Vec<u32> {
+    let weights = (1..=2 * HELD).scan(0.0, |sum, rank| {
+        *sum += f64::from(rank).powf(-0.9);
+        Some(*sum)
+    });
+    let sums: Vec<f64> = weights.collect();
+    let points = (0..count).map(|_| rng.f64() * sums[sums.len() - 1]);
+    points.map(|point| sums.partition_point(|sum| *sum < point) as u32).collect()
+}
+
+#[tokio::test]
+async fn forecast_matches_stores_of_other_sizes() {
+    let mut rng = seeded();
+    let epochs = (0..10).flat_map(|_| shuffled(0..HELD * 3 / 2, &mut rng)).collect();
+    for trace in [epochs, zipf(12 * HELD, &mut rng)] {
+        let (warm_up, measured) = trace.split_at(trace.len() / 5 * 4);
+        let (mut real, mut forecast) = (Vec::new(), None);
+        for size in FORECAST_SIZES {
+            let cache = scaled_cache(size);
+            assert!(!cache.forecast().is_ready);
+            play(&cache, warm_up.to_vec()).await;
+            real.push(play(&cache, measured.to_vec()).await);
+            forecast = if size == 1.0 { Some(cache.forecast()) } else { forecast };
+        }
+        let forecast = forecast.unwrap();
+        let predicted = forecast.missed_bytes.map(|bytes| bytes as f64 / forecast.served_bytes as f64);
+        let working_set = forecast.working_set_bytes as f64 / f64::from(HELD * 4096);
+        println!("predicted {predicted:.2?}, real {real:.2?}, working set {working_set:.2}");
+        assert!(predicted.iter().zip(real).all(|(predicted, real)| (predicted - real).abs() <= 0.1));
+        assert!((1.4..2.0).contains(&working_set));
+    }
+}
+
+#[tokio::test]
+async fn zipf_load_misses_little_and_copies_little() {
+    let (mut rng, cache) = (seeded(), full_cache());
+    let mut draw = |count| zipf(count, &mut rng);
+    play(&cache, draw(8 * HELD)).await;
+    let before = cache.stats().copied_bytes;
+    let missed = play(&cache, draw(4 * HELD)).await;
+    let copied = (cache.stats().copied_bytes - before) as f64 / 4096.0 / f64::from(4 * HELD) / missed;
+    assert!(missed <= 0.22 && copied <= 5.0 / 3.0, "{missed:.2} missed, {copied:.2} copied for each miss");
+}
+
+#[tokio::test]
+async fn hot_set_survives_a_scan_without_being_copied() {
+    let (cache, hot) = (full_cache(), 0..HELD / 2);
+    for _ in 0..3 {
+        play(&cache, hot.clone()).await;
+    }
+    play(&cache, HELD..6 * HELD).await;
+    assert!(cache.stats().copied_bytes < u64::from(HELD) * 4096 / 2, "{}", cache.stats().copied_bytes);
+    assert!(play(&cache, hot).await <= 0.05);
+}
+
+#[tokio::test]
+async fn first_read_of_a_prefetched_chunk_is_no_reuse() {
+    let (cache, hot) = (cache_on(&formatted(&superblock(36, 32)), &options(1)), 0..HELD / 2);
+    play(&cache, hot.clone().chain(hot.clone())).await;
+    // These are written at once, because the store is not full yet. RAM has lost them by their first read.
+    for file in HELD..HELD + HELD * 2 / 5 {
+        cache.admit(key(file.into(), 0), Bytes::from_static(&DATA), durable(), Fill::Guess).await;
+        cache.flush().await.unwrap();
+        cache.ram.remove(&key(file.into(), 0));
+    }
+    play(&cache, HELD..3 * HELD).await;
+    assert!(play(&cache, hot).await <= 0.05);
+}
+
+#[tokio::test]
+async fn warming_protects_chunks_that_were_already_stored() {
+    let (cache, warmed) = (full_cache(), 0..HELD / 2);
+    play(&cache, warmed.clone()).await;
+    for file in warmed.clone() {
+        cache.persist(key(file.into(), 0), durable()).await;
+    }
+    play(&cache, HELD..3 * HELD).await;
+    assert!(play(&cache, warmed).await <= 0.05);
+}
+
+#[tokio::test]
+async fn new_working_set_is_adopted_within_three_passes() {
+    let mut rng = seeded();
+    for (is_shuffled, tenths) in [(false, 3), (false, 6), (false, 8), (true, 6), (true, 8)] {
+        let (cache, new) = (full_cache(), 2 * HELD..2 * HELD + HELD * tenths / 10);
+        for _ in 0..4 {
+            play(&cache, 0..HELD).await;
+        }
+        let mut missed = Vec::new();
+        for _ in 0..4 {
+            missed.push(
+                play(&cache, if is_shuffled { shuffled(new.clone(), &mut rng) } else { new.clone().collect() }).await,
+            );
+        }
+        println!("shuffled {is_shuffled}, {tenths} tenths: {missed:.2?}");
+        assert!(missed[3] <= 0.1);
+    }
+}
+
+#[tokio::test]
+async fn unread_chunks_evict_nothing_and_are_written_at_their_first_read() {
+    let cache = full_cache();
+    play(&cache, 0..2 * HELD).await;
+    let before = cache.stats();
+    for (index, fill) in (0..HELD).zip([Fill::Guess, Fill::Stream].into_iter().cycle()) {
+        cache.admit(key(1 << 40, index), Bytes::from_static(&DATA), durable(), fill).await;
+    }
+    cache.flush().await.unwrap();
+    assert_eq!((cache.stats().ram, cache.stats().nvme), (before.ram, before.nvme));
+    play(&cache, 2 * HELD..3 * HELD).await;
+    assert!(cache.ram(&key(1 << 40, 0)).is_some(), "clients' misses do not evict unread chunks");
+    let is_stored = |index| cache.stores.running().any(|store| store.contains(&key(1 << 40, index)).is_some());
+    assert!(is_stored(0) && !is_stored(1));
+    assert_eq!(cache.remove_file(1 << 40).await.chunks, u64::from(HELD));
+    assert_eq!(cache.contains(&key(1 << 40, 1)), None);
+}
+
+#[tokio::test]
+async fn clients_do_not_wait_for_a_busy_device_and_their_chunks_are_written_later() {
+    let device = formatted(&superblock(64, 16));
+    let cache = cache_on(&device, &CacheOptions { queue_bytes: 8192, ..options(1 << 20) });
+    device.block_writes.store(true, Ordering::Relaxed);
+    for file in 0..100 {
+        cache.admit(key(file, 0), Bytes::from_static(&DATA), durable(), Fill::Read).await;
+    }
+    device.block_writes.store(false, Ordering::Relaxed);
+    cache.close().await;
+    assert_eq!(cache.stats().nvme.chunks, 100);
+}
+
+#[tokio::test]
+async fn new_version_replaces_the_old_one_also_if_it_is_pinned() {
+    let device = formatted(&superblock(64, 16));
+    let cache = cache_on(&device, &options(1));
+    cache.pin_file(1, true).await.unwrap();
+    for version in 0..20 {
+        for index in 0..100 {
+            let placement = Placement { pinned: true, ..durable() };
+            cache.insert(ChunkKey { file: 1, version, index }, Bytes::from_static(&DATA), placement).await.unwrap();
+        }
+        cache.flush().await.unwrap();
+    }
+    drop(cache);
+    let cache = cache_on(&device, &options(1));
+    assert_eq!(cache.stats().pinned_bytes, 100 * 4096);
+    assert_eq!(cache.contains(&ChunkKey { file: 1, version: 19, index: 0 }), Some(Tier::Nvme));
+}

@@ -1,0 +1,98 @@
+//! Tests of segments that are renewed in place.
+
+use std::sync::Arc;
+
+use super::{Rng, TestDevice, content, durable, formatted, key, superblock, without_ram};
+use crate::{
+    Cache,
+    store::{layout::BLOCK, medium::Medium},
+};
+
+const PINNED: u32 = 60;
+const REMOVED: [u32; 3] = [3, 30, 55];
+
+/// A store whose oldest segments hold a pinned file, of which some chunks have been removed.
+async fn pinned_store() -> (Arc<TestDevice>, Arc<Cache>) {
+    let device = formatted(&superblock(32, 10));
+    let cache = without_ram(&device);
+    cache.pin_file(1, true).await.unwrap();
+    for index in 0..PINNED {
+        cache.insert(key(1, index), content(index.into(), 3000), durable()).await.unwrap();
+    }
+    cache.flush().await.unwrap();
+    for index in REMOVED {
+        cache.remove(&key(1, index)).await;
+    }
+    cache.flush().await.unwrap();
+    (device, cache)
+}
+
+async fn write_others(cache: &Cache, file: u128, chunks: u32) {
+    for index in 0..chunks {
+        cache.insert(key(file, index), content(2, 20_000), durable()).await.unwrap();
+    }
+    cache.flush().await.unwrap();
+}
+
+/// The number of pinned chunks that can be read. None may be wrong, or back after its removal.
+async fn intact(cache: &Arc<Cache>) -> usize {
+    let mut count = 0;
+    for index in 0..PINNED {
+        if let Some((bytes, _)) = cache.get(&key(1, index)).await {
+            assert!(bytes == content(index.into(), 3000) && !REMOVED.contains(&index), "chunk {index}");
+            count += 1;
+        }
+    }
+    count
+}
+
+#[tokio::test]
+async fn pinned_segments_are_not_copied_on_each_lap() {
+    let (device, cache) = pinned_store().await;
+    write_others(&cache, 2, 400).await;
+    let copied = cache.stats().copied_bytes / BLOCK as u64;
+    assert!(copied < 2 * u64::from(PINNED), "{copied} blocks were copied in ten laps");
+    drop(cache);
+    let cache = without_ram(&device);
+    assert_eq!(intact(&cache).await, 57);
+    cache.insert(key(1, PINNED), content(1, 3000), durable()).await.unwrap();
+    cache.flush().await.unwrap();
+    assert_eq!(cache.stats().pinned_bytes, 58 * BLOCK as u64, "the file is still pinned");
+}
+
+#[tokio::test]
+async fn power_cut_at_any_write_loses_no_pin_and_restores_no_removed_chunk() {
+    let seed = std::env::var("FOREBAY_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
+    println!("seed {seed}");
+    let (device, cache) = pinned_store().await;
+    *device.power_cuts.lock() = Some((Rng::with_seed(seed), Vec::new()));
+    // Three laps, so that segments are renewed repeatedly.
+    write_others(&cache, 2, 120).await;
+    let (_, images) = device.power_cuts.lock().take().unwrap();
+    assert!(images.len() > 50);
+    for (write, image) in images.into_iter().enumerate() {
+        let device = Arc::new(TestDevice::new(image));
+        let cache = without_ram(&device);
+        assert_eq!(intact(&cache).await, 57, "write {write}");
+        write_others(&cache, 3, 45).await;
+        drop(cache);
+        assert_eq!(intact(&without_ram(&device)).await, 57, "write {write}, a lap later");
+    }
+}
+
+#[tokio::test]
+async fn renewed_segment_without_its_summary_restores_no_removed_chunk() {
+    let (device, cache) = pinned_store().await;
+    write_others(&cache, 2, 60).await;
+    drop(cache);
+    let medium = Medium::new(device.clone(), superblock(32, 10));
+    let header = medium.segment_header(0).unwrap().unwrap();
+    assert!(header.sequence > 1 && medium.footer(0, header.tag).unwrap().is_some());
+    let mut image = device.bytes();
+    image[medium.block(0, 31) as usize * BLOCK + 30] ^= 1;
+    let device = Arc::new(TestDevice::new(image));
+    for _ in 0..2 {
+        let count = intact(&without_ram(&device)).await;
+        assert!((25..57).contains(&count), "{count}: only the damaged segment is lost");
+    }
+}
