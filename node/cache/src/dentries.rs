@@ -7,7 +7,7 @@ use std::{
     hash::{BuildHasher, Hasher, RandomState},
     sync::{
         Arc,
-        atomic::{AtomicI64, Ordering},
+        atomic::{AtomicBool, AtomicI64, Ordering},
     },
 };
 
@@ -43,6 +43,11 @@ impl DentryBudget {
         self.left.fetch_add(names, Ordering::Relaxed);
     }
 
+    /// How many more dentries may be cached.
+    pub(crate) fn left(&self) -> i64 {
+        self.left.load(Ordering::Relaxed)
+    }
+
     fn digest(&self, name: &[u8]) -> Digest {
         let hash = |bytes| {
             let mut hasher = self.hasher;
@@ -67,6 +72,9 @@ pub struct DentryCache {
     entries: HashTable<Dentry>,
     listed: Option<Box<ListedNames>>,
     budget: Arc<DentryBudget>,
+    /// Whether the directory is in the queue for the eviction of names, and has been searched since its last turn.
+    pub(crate) is_queued: bool,
+    is_used: AtomicBool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,11 +96,16 @@ struct Dentry {
 
 impl DentryCache {
     pub fn new(budget: Arc<DentryBudget>) -> Self {
-        Self { entries: HashTable::new(), listed: None, budget }
+        Self { entries: HashTable::new(), listed: None, budget, is_queued: false, is_used: AtomicBool::new(false) }
+    }
+
+    pub(crate) fn take_used(&mut self) -> bool {
+        std::mem::take(self.is_used.get_mut())
     }
 
     /// The key that a name resolves to: `None` if it is not cached, `Some(None)` for a negative dentry.
     pub fn get(&self, name: &[u8]) -> Option<Option<u128>> {
+        self.is_used.store(true, Ordering::Relaxed);
         if self.entries.is_empty() {
             return None;
         }

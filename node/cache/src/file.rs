@@ -39,6 +39,7 @@ use super::{
 
 mod access;
 mod access_overflow;
+mod future_ctime;
 mod marks;
 mod names;
 mod prefetched;
@@ -470,8 +471,8 @@ impl FileState {
             }
             ReplyOrigin::Source | ReplyOrigin::Tentative => {}
         }
-        let is_stable = stamp.is_stable(attributes);
         let is_same = version_of(attributes) == version_of(&self.attributes);
+        let is_stable = stamp.is_stable(attributes) || is_same && self.has_settled(stamp, policy);
         if !is_same && (overlaps_mutation || stamp.at < self.window_since) {
             if self.changing == 0 {
                 // Further replies with this version are then no conflict, so the entry becomes valid again under load.
@@ -492,7 +493,8 @@ impl FileState {
         self.gone = false;
         if is_same {
             // The timeout grows only once it has elapsed, however many revalidations happened meanwhile.
-            if stamp.at.saturating_duration_since(self.window_since) >= self.window {
+            let is_settling = !is_stable && self.is_settling(stamp, policy);
+            if stamp.at.saturating_duration_since(self.window_since) >= self.window && !is_settling {
                 self.grow_timeout(stamp.at, policy);
             }
             if !self.has_permissions_of(attributes) {
@@ -650,7 +652,7 @@ impl FileState {
         self.cold().map_or(0, |cold| cold.verifier)
     }
 
-    fn dentries(&mut self) -> Option<&mut DentryCache> {
+    pub(crate) fn dentries(&mut self) -> Option<&mut DentryCache> {
         self.cold.as_mut()?.dentries.as_mut()
     }
 

@@ -12,7 +12,7 @@ use forebay_telemetry::metrics::Count;
 use metrics::counter;
 use parking_lot::Mutex;
 
-use crate::{file::Needs, key::Key};
+use crate::{CHUNK, allowance::Allowance, file::Needs, key::Key};
 
 /// A prefetch that no client has used for this long is wasted.
 const USE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -25,6 +25,15 @@ const CREDIT_MAX: u32 = 4_096 * CALL_COST;
 /// A prefetch that is used earns this multiple of its cost, so speculation continues while a quarter of it is used.
 const REWARD: u32 = 4;
 
+/// The data that each mechanism may have outstanding or wasted at a stretch while the cache is full.
+const ALLOWANCE_MAX: u64 = 64 << 20;
+/// Data that is used repays its allowance, and `1 / USE_SHARE` more. Data that missed earns each mechanism
+/// `1 / MISS_SHARE`. Four mechanisms fetch data, so they waste about a tenth of what clients need from the source.
+const USE_SHARE: u64 = 10;
+const MISS_SHARE: u64 = 40;
+/// The allowance for whole chunks that are fetched for isolated small reads.
+const WIDENING_MAX: u64 = 16 * CHUNK;
+
 /// A validation for a close-to-open OPEN is worthless after a second. Each open pays for this many, up to a maximum.
 const VALIDATIONS_PER_OPEN: u32 = 3;
 const VALIDATIONS_MAX: u32 = 512;
@@ -34,7 +43,22 @@ pub(crate) const QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The cost of a READ of up to a chunk. 64 KiB cost as much as a call.
 pub(crate) fn data_cost(bytes: u64) -> u32 {
-    CALL_COST + (bytes.min(crate::CHUNK) >> 13) as u32
+    CALL_COST + (bytes.min(CHUNK) >> 13) as u32
+}
+
+/// What a prefetch costs.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Cost {
+    /// See [`CALL_COST`].
+    pub(crate) calls: u32,
+    /// The data that is lost unless it is used soon, because the cache is full.
+    pub(crate) bytes: u64,
+}
+
+impl From<u32> for Cost {
+    fn from(calls: u32) -> Self {
+        Self { calls, bytes: 0 }
+    }
 }
 
 /// Why something was prefetched.
@@ -46,10 +70,18 @@ pub(crate) enum Mechanism {
     History,
     Refresh,
     ReadAhead,
+    /// Siblings of files that are opened in listing order. A job of random opens cannot spend their allowance.
+    InOrder,
+}
+
+impl Mechanism {
+    pub(crate) fn is_siblings(self) -> bool {
+        matches!(self, Self::Siblings | Self::InOrder)
+    }
 }
 
 /// The metric labels, in the order of [`Mechanism`].
-const LABELS: [&str; 6] = ["directory", "siblings", "tree", "history", "refresh", "readahead"];
+const LABELS: [&str; 7] = ["directory", "siblings", "tree", "history", "refresh", "readahead", "siblings"];
 
 /// Totals of the objects, listings and chunks that were prefetched.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -85,7 +117,7 @@ impl Item {
 #[derive(Debug)]
 struct Outstanding {
     mechanism: Mechanism,
-    cost: u32,
+    cost: Cost,
     issued: Instant,
 }
 
@@ -93,6 +125,8 @@ struct Outstanding {
 struct Accounts {
     outstanding: HashMap<Item, Outstanding>,
     credit: u32,
+    allowances: [Allowance; LABELS.len()],
+    widening: Allowance,
     /// How many more validations may be prefetched for opens.
     validations: u32,
     is_sweeping: bool,
@@ -126,6 +160,8 @@ impl Ledger {
         let accounts = Accounts {
             outstanding: HashMap::new(),
             credit: CREDIT_MAX,
+            allowances: [Allowance::new(ALLOWANCE_MAX, Instant::now()); LABELS.len()],
+            widening: Allowance::new(WIDENING_MAX, Instant::now()),
             validations: VALIDATIONS_MAX,
             is_sweeping: false,
         };
@@ -134,9 +170,14 @@ impl Ledger {
 
     /// Records a prefetch, or returns `false` if the credit does not cover it. An outstanding prefetch of the same item
     /// was wasted.
-    pub(crate) fn issue(self: &Arc<Self>, item: Item, mechanism: Mechanism, cost: u32) -> bool {
-        let mut accounts = self.accounts.lock();
-        let Some(credit) = accounts.credit.checked_sub(cost) else { return false };
+    pub(crate) fn issue(self: &Arc<Self>, item: Item, mechanism: Mechanism, cost: impl Into<Cost>) -> bool {
+        let (cost, mut accounts) = (cost.into(), self.accounts.lock());
+        let Some(credit) = accounts.credit.checked_sub(cost.calls) else { return false };
+        let allowance = &mut accounts.allowances[mechanism as usize];
+        if cost.bytes > 0 && !allowance.covers(cost.bytes, Instant::now()) {
+            return false;
+        }
+        allowance.spend(cost.bytes);
         accounts.credit = credit;
         self.counters[mechanism as usize].issued.increment(1);
         if let Some(earlier) =
@@ -161,7 +202,8 @@ impl Ledger {
         let mut last = None;
         for item in items {
             if let Some(Outstanding { mechanism, cost, .. }) = accounts.outstanding.remove(&item) {
-                accounts.credit = (accounts.credit + REWARD * cost).min(CREDIT_MAX);
+                accounts.credit = (accounts.credit + REWARD * cost.calls).min(CREDIT_MAX);
+                accounts.allowances[mechanism as usize].earn(cost.bytes + cost.bytes / USE_SHARE);
                 self.counters[mechanism as usize].used.increment(1);
                 last = Some(mechanism);
             }
@@ -180,6 +222,26 @@ impl Ledger {
     pub(crate) fn record_miss(&self) {
         let mut accounts = self.accounts.lock();
         accounts.credit = (accounts.credit + CALL_COST).min(CREDIT_MAX);
+    }
+
+    /// Records that data was fetched because a client needed it.
+    pub(crate) fn record_demand(&self, bytes: u64) {
+        self.accounts.lock().allowances.iter_mut().for_each(|allowance| allowance.earn(bytes / MISS_SHARE));
+    }
+
+    /// Whether a whole chunk may be fetched for a read that may need only a small part of it.
+    pub(crate) fn may_widen(&self) -> bool {
+        self.accounts.lock().widening.covers(CHUNK, Instant::now())
+    }
+
+    /// Records that only a small part of a fetched chunk has been read so far.
+    pub(crate) fn record_widening(&self) {
+        self.accounts.lock().widening.spend(CHUNK);
+    }
+
+    /// Records a second read of such a chunk. Widening continues while a quarter of the chunks get one.
+    pub(crate) fn record_widening_use(&self) {
+        self.accounts.lock().widening.earn(u64::from(REWARD) * CHUNK);
     }
 
     pub(crate) fn record_open(&self) {

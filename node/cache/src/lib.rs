@@ -12,6 +12,7 @@
 //! * No lock is held during a request to the source.
 
 mod acl;
+mod allowance;
 mod attributes;
 mod churn;
 mod cluster;
@@ -184,7 +185,7 @@ impl CachedSource {
         let old = self.context.set_options(options);
         self.attributes.reconfigure(&old, &options);
         self.directories.pages.set_capacity(options.page_bytes_max());
-        self.prefetcher.reconfigure(&old, &options);
+        self.prefetcher.reconfigure(&options);
     }
 
     /// Enables or disables all speculation, including read-ahead. It is enabled at first.
@@ -212,7 +213,7 @@ impl CachedSource {
 
     /// The approximate memory that the cached metadata takes, as `metadata_bytes` counts it.
     pub fn metadata_in_use(&self) -> u64 {
-        self.attributes.table.len() as u64 * options::OBJECT_BYTES
+        options::bytes_for(self.attributes.table.len())
     }
 
     /// Makes all names and attributes on this node need one revalidation. Unchanged data stays cached. In a cluster it

@@ -105,7 +105,9 @@ pub struct FileRow {
 pub fn reason(error: SourceError) -> String {
     match error {
         SourceError::Errno(libc::EACCES | libc::EPERM) => {
-            "permission denied by the source (warming runs as root, or as nobody if the export squashes root)".into()
+            "permission denied by the source (warming runs as root, or as nobody if the export squashes root); name \
+             another user with --uid and --gid"
+                .into()
         }
         SourceError::Errno(errno) => std::io::Error::from_raw_os_error(errno).to_string(),
         other => other.to_string(),
@@ -226,10 +228,11 @@ impl CachedSource {
         chunks.filter(|chunk| stripes.has_chunk(entry.key, chunk.index.into())).map(|it| u64::from(it.length)).sum()
     }
 
-    /// Pins a file's selected stripes, and writes those of their chunks that are only in RAM to the NVMe store.
-    async fn pin_stripes(&self, entry: &TreeEntry, stripes: &Stripes) -> Result<(), PinLimit> {
+    /// Writes the chunks of a file's selected stripes that are only in RAM to the NVMe store, in place of other versions.
+    async fn persist_stripes(&self, entry: &TreeEntry, stripes: &Stripes) {
         let (cache, is_selected) = (&self.data.cache, |index: u32| stripes.has_chunk(entry.key, index.into()));
         if let Some((version, size)) = self.version_and_size(entry).filter(|_| !self.is_tentative(entry)) {
+            cache.supersede(entry.key, version);
             let indices: Vec<_> = match size {
                 ..=CHUNK => vec![0],
                 _ => cache.file_presence(entry.key, version).map(|chunk| chunk.index).collect(),
@@ -238,6 +241,12 @@ impl CachedSource {
                 cache.persist(ChunkKey { file: entry.key, version, index }, self.data.placement(true)).await;
             }
         }
+    }
+
+    /// Persists and pins a file's selected stripes.
+    async fn pin_stripes(&self, entry: &TreeEntry, stripes: &Stripes) -> Result<(), PinLimit> {
+        self.persist_stripes(entry, stripes).await;
+        let (cache, is_selected) = (&self.data.cache, |index: u32| stripes.has_chunk(entry.key, index.into()));
         if stripes.bytes(entry.key, entry.attributes.size) == entry.attributes.size {
             return cache.pin_file(entry.key, true).await;
         }

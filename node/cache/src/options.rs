@@ -12,6 +12,11 @@ const NAMES_SHARE: u64 = 8;
 /// The access masks of objects with many users may take `1 / ACCESS_SHARE` of the metadata memory.
 const ACCESS_SHARE: u64 = 16;
 
+/// The metadata memory whose object table has room for this many objects.
+pub(crate) fn bytes_for(objects: usize) -> u64 {
+    objects as u64 * OBJECT_BYTES * ACCESS_SHARE / (ACCESS_SHARE - 1)
+}
+
 /// The cache settings of an export.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct CachedOptions {

@@ -3,7 +3,7 @@
 //! A [standalone node](Standalone) is the owner of everything. `cluster/ownership.rs` has the implementation for a
 //! cluster. No other part of the cache asks which of the two it runs on.
 
-use std::{sync::Arc, time::Instant};
+use std::{ops::Range, sync::Arc, time::Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -55,6 +55,14 @@ pub(crate) enum OwnerFetch {
     Unavailable,
 }
 
+/// The result of asking a chunk's stripe owner for a part of it.
+pub(crate) enum PartFetch {
+    Data(Bytes),
+    Miss,
+    /// The stripe owner is unreachable or slow.
+    Unavailable,
+}
+
 #[async_trait]
 pub(crate) trait Ownership: Send + Sync {
     /// Whether this node is the file owner, and so sees all mutations of the object.
@@ -98,6 +106,11 @@ pub(crate) trait Ownership: Send + Sync {
     async fn read_at_source(&self, ctx: &RequestContext, chunk: &ChunkSpec) -> Result<DataRead>;
 
     async fn fetch_from_owner(&self, ctx: &RequestContext, chunk: &ChunkSpec, counters: &CachedCounters) -> OwnerFetch;
+
+    /// A range of a chunk from the cache of its stripe owner, or a miss if that is this node.
+    async fn fetch_part(&self, _key: ChunkKey, _range: Range<u32>, _counters: &CachedCounters) -> PartFetch {
+        PartFetch::Miss
+    }
 
     /// A chunk from the cache of a node that owned its stripe in an earlier ring.
     async fn fetch_from_former_owner(&self, chunk: &ChunkSpec, counters: &CachedCounters) -> Option<Bytes>;

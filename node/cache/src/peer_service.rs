@@ -30,7 +30,7 @@ use forebay_proto::cluster::{
     RingEpoch,
     frame::{ChunkRange, Fetch, Priority, Refusal::Failed},
 };
-use forebay_store::{Cache, ChunkKey};
+use forebay_store::{Cache, ChunkKey, Fill};
 use forebay_vfs::{
     Credentials, FileKind, ObjectId, SourceError,
     remote::{LookupOptions, LookupTarget, Purpose, RequestContext},
@@ -41,7 +41,7 @@ use parking_lot::RwLock;
 use crate::{
     CachedFile, CachedSource,
     cluster::source::PREFETCH_MARK,
-    data::{Opening, StalePolicy},
+    data::{Opening, PART_MAX, StalePolicy},
     directory::{CachedName, FetchedPage},
     file::{Freshness, MutationOutcome, digest},
     for_client,
@@ -371,7 +371,7 @@ impl CachedSource {
             let replies =
                 self.context.remote.lookup_attributes_many(&ctx, &batch, LookupOptions { read, ..options }).await?;
             for object in replies.into_iter().filter_map(|reply| reply.and_then(|reply| reply.object).ok()) {
-                self.data.admit_object(user, &object, None, stamp).await;
+                self.data.admit_object(user, &object, None, (stamp, Fill::Read)).await;
             }
             Ok(())
         };
@@ -584,6 +584,12 @@ impl ChunkService {
             return std::future::ready(part(&bytes, range)).boxed();
         }
         async move {
+            // A range from offset 0 may be all of a small file, which the store then declines to read in part.
+            if range.length() as u64 <= PART_MAX
+                && let Some(bytes) = self.cache.get_part(&key, range.offset()..range.offset() + range.length()).await
+            {
+                return Provided::Data { bytes, eof: false };
+            }
             match self.cache.get(&key).await {
                 Some((bytes, _)) => part(&bytes, range),
                 None => get.await,

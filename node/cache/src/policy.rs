@@ -69,7 +69,7 @@ pub(crate) const REFRESH_SHARE: u32 = 16;
 
 /// The age of the ctime at which a version becomes stable. If the source's clock lags this node's by more, two
 /// mutations in one tick of the source's clock can be mistaken for one.
-const STABLE_AFTER: Duration = Duration::from_secs(2);
+pub(crate) const STABLE_AFTER: Duration = Duration::from_secs(2);
 
 impl Policy {
     /// A preset: `read-mostly`, `close-to-open` or `strict`.

@@ -88,6 +88,11 @@ impl ReadStreams {
         suggested
     }
 
+    /// Whether the latest read has continued a stream.
+    pub(crate) fn is_streaming(&self) -> bool {
+        self.streams.last().is_some_and(|stream| stream.run >= RUN_MIN)
+    }
+
     /// Records that the read at `offset` waits for the source. Its stream's window becomes what it reads in two round
     /// trips and [`QUEUEING`], so the window grows until the link is full, and shrinks if the source slows down.
     /// Returns the chunks that a larger window adds.

@@ -9,6 +9,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use forebay_store::Fill;
 use forebay_vfs::{
     Credentials, FileAttributes, FileKind, NewObject, SetAttributes, SourceError, XattrSet,
     acl::Acl,
@@ -266,7 +267,7 @@ impl CachedSource {
         created: &CreateResult,
         stamp: RequestStamp,
     ) -> Arc<CachedFile> {
-        let file = self.data.admit_object(user, &created.object, None, stamp).await;
+        let file = self.data.admit_object(user, &created.object, None, (stamp, Fill::Read)).await;
         record_name(&file, (mutation.file, name), stamp);
         self.end_directory(mutation, &created.directory, &[(name, Some(file.key()))]);
         file

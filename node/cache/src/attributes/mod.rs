@@ -1,6 +1,7 @@
 //! The attribute cache: one entry for each known object, and the rules by which replies update it.
 
 mod horizons;
+mod names;
 mod permissions;
 mod reports;
 mod revalidation;
@@ -54,6 +55,7 @@ pub(crate) struct AttributeCache {
     admitted: AtomicU64,
     /// The dentry limit that all directories share.
     dentry_budget: Arc<DentryBudget>,
+    name_clock: names::NameClock,
     /// Locked after an entry's state, never before.
     reports: Mutex<RecentReports>,
 }
@@ -75,6 +77,7 @@ impl AttributeCache {
             floor: AtomicU64::new(0),
             admitted: AtomicU64::new(0),
             dentry_budget: DentryBudget::new(options.dentries_max()),
+            name_clock: Default::default(),
             reports: Mutex::default(),
         }
     }

@@ -1,6 +1,7 @@
 //! What the cache of a cluster's node needs from the other nodes.
 
 use std::{
+    ops::Range,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -63,6 +64,11 @@ pub trait ChunkPeers: Send + Sync + 'static {
         let ChunkRequest { key, length, ahead: is_readahead, patience: timeout, .. } = request;
         let fetched = self.fetch(from, epoch, key, length, is_readahead);
         tokio::time::timeout(timeout, fetched).await.unwrap_or(PeerFetch::Late)
+    }
+
+    /// Fetches a range of a chunk from a peer's cache, if the transport can.
+    async fn fetch_part(&self, _from: NodeId, _epoch: u64, _key: ChunkKey, _range: Range<u32>) -> PeerFetch {
+        PeerFetch::Miss
     }
 
     /// A peer's 95th-percentile latency, if there are enough samples.

@@ -2,7 +2,7 @@
 //!
 //! A chunk needs no validation, because its key contains a version ID whose content never changes.
 
-use std::{sync::Arc, time::Instant};
+use std::{ops::Range, sync::Arc, time::Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use forebay_coherence::{
 };
 use forebay_meta::state::{FileKey, NodeId};
 use forebay_proto::cluster::Ring;
+use forebay_store::ChunkKey;
 use forebay_vfs::{
     ObjectId, SourceError,
     remote::{DataRead, LookupOptions, LookupResult, LookupTarget, Page, Purpose, RemoteSource, RequestContext},
@@ -20,10 +21,11 @@ use forebay_vfs::{
 
 use super::context::{ChunkRequest, ClusterContext, PeerFetch};
 use crate::{
+    CHUNK,
     counters::CachedCounters,
     dir_page::OwnershipStamp,
     file::FileState,
-    ownership::{ChunkSpec, OwnerFetch, Ownership},
+    ownership::{ChunkSpec, OwnerFetch, Ownership, PartFetch},
 };
 
 type Result<T> = std::result::Result<T, SourceError>;
@@ -97,6 +99,18 @@ impl Ownership for ClusterContext {
         OwnerFetch::Unavailable
     }
 
+    async fn fetch_part(&self, key: ChunkKey, range: Range<u32>, counters: &CachedCounters) -> PartFetch {
+        let route = self.coherence().data_route(FileKey::of_digest(key.file), u64::from(key.index) * CHUNK);
+        let (Route::At(node), length) = (route, range.len() as u64) else { return PartFetch::Miss };
+        let fetched = self.chunks.fetch_part(node, self.coherence().epoch(), key, range);
+        let fetched = tokio::time::timeout(self.hedge_after(node), fetched).await;
+        match checked(length, fetched.unwrap_or(PeerFetch::Late), counters) {
+            PeerFetch::Here(part) => PartFetch::Data(part),
+            PeerFetch::Miss | PeerFetch::Elsewhere => PartFetch::Miss,
+            PeerFetch::Late | PeerFetch::Gone => PartFetch::Unavailable,
+        }
+    }
+
     async fn fetch_from_former_owner(&self, chunk: &ChunkSpec, counters: &CachedCounters) -> Option<Bytes> {
         for node in self.coherence().former_data_owners(FileKey::of_digest(chunk.key.file), chunk.offset()) {
             if let PeerFetch::Here(bytes) = self.fetch_cached(node, chunk, false, counters).await {
@@ -126,7 +140,7 @@ impl ClusterContext {
     ) -> PeerFetch {
         let fetched = self.chunks.fetch(node, self.coherence().epoch(), chunk.key, chunk.length(), is_readahead);
         let fetched = tokio::time::timeout(self.hedge_after(node), fetched).await;
-        checked(chunk, fetched.unwrap_or(PeerFetch::Late), counters)
+        checked(chunk.length(), fetched.unwrap_or(PeerFetch::Late), counters)
     }
 
     /// Fetches a chunk from its stripe owner, which fills it if necessary.
@@ -154,7 +168,7 @@ impl ClusterContext {
             how: Message::Of { export, epoch, question: Box::new(fill_request()) }.encode(),
             patience: self.hedge_after(node),
         };
-        let fetched = checked(chunk, self.chunks.want(node, epoch, request).await, counters);
+        let fetched = checked(chunk.length(), self.chunks.want(node, epoch, request).await, counters);
         if fetched != PeerFetch::Miss {
             return fetched;
         }
@@ -168,10 +182,10 @@ impl ClusterContext {
 }
 
 /// Maps a reply of the wrong length to `Gone`, and counts a late one.
-fn checked(chunk: &ChunkSpec, fetched: PeerFetch, counters: &CachedCounters) -> PeerFetch {
+fn checked(length: u64, fetched: PeerFetch, counters: &CachedCounters) -> PeerFetch {
     counters.hedged.increment((fetched == PeerFetch::Late).into());
     match fetched {
-        PeerFetch::Here(bytes) if bytes.len() as u64 != chunk.length() => PeerFetch::Gone,
+        PeerFetch::Here(bytes) if bytes.len() as u64 != length => PeerFetch::Gone,
         fetched => fetched,
     }
 }

@@ -1,6 +1,6 @@
 //! [`ChunkPeers`] over the peer streams.
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
 use async_trait::async_trait;
 use forebay_cluster::{
@@ -68,6 +68,15 @@ impl ChunkPeers for Peers {
         // separately.
         let fetched = peer.want(RingEpoch(epoch), fetch, Opaque::new(fill_request), (hedge_after, FILL_TIMEOUT));
         to_peer_fetch(trace::client_span("fetch chunk", from.0, fetched).await)
+    }
+
+    async fn fetch_part(&self, from: NodeId, epoch: u64, key: ChunkKey, range: Range<u32>) -> PeerFetch {
+        let range = ChunkRange::new(range.start, range.end - range.start);
+        let fetch = whole_chunk(key, 1, false).zip(range).map(|(fetch, range)| Fetch { range, ..fetch });
+        let (Some(peer), Some(fetch)) = (self.peer(from), fetch) else { return PeerFetch::Gone };
+        to_peer_fetch(
+            trace::client_span("fetch chunk", from.0, peer.fetch(RingEpoch(epoch), fetch, FETCH_TIMEOUT)).await,
+        )
     }
 
     fn usual_time(&self, node: NodeId) -> Option<Duration> {

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use forebay_store::{ChunkKey, Placement};
+use forebay_store::{ChunkKey, Fill, Placement};
 use forebay_telemetry::trace;
 use forebay_vfs::{
     SourceError,
@@ -60,7 +60,8 @@ impl DataCache {
         let (fetched, to_cache) =
             match self.context.ownership.fetch_from_owner(ctx, &chunk, &self.context.counters).await {
                 OwnerFetch::Data { bytes, is_repeated } => {
-                    let is_hot = || is_repeated && !self.cache.is_partly_pinned(chunk.key.file);
+                    let is_hot =
+                        || is_repeated && !self.cache.is_partly_pinned(chunk.key.file) && self.cache.has_spare_room();
                     self.of_peer(&chunk, bytes, chunk.is_stable && (target.intent == Intent::Pin || is_hot()))
                 }
                 OwnerFetch::Mine => match self.fill(ctx, &chunk, Some(file)).await {
@@ -74,16 +75,19 @@ impl DataCache {
             && target.intent == Intent::Read
         {
             self.context.counters.peer_bytes.increment(bytes.len() as u64);
-            file.state().set_unread_origin(chunk.key.index, ChunkOrigin::Peer);
+            let mut state = file.state();
+            if state.is_unread(chunk.key.index) {
+                state.set_unread_origin(chunk.key.index, ChunkOrigin::Peer);
+            }
         }
         (fetched.map_err(|error| self.attributes.mark_if_stale(file, error)), to_cache)
     }
 
     /// Caches a fetched chunk. `permit` is held until the cache has room for it.
-    pub(super) async fn store(&self, to_cache: Option<ToCache>, mut permit: FetchPermit) {
+    pub(super) async fn store(&self, to_cache: Option<ToCache>, fill: Fill, mut permit: FetchPermit) {
         if let Some(chunk) = to_cache {
             permit.reacquire().await;
-            self.insert_chunk(chunk.key, chunk.bytes.clone(), chunk.placement).await;
+            self.insert_chunk(chunk.key, chunk.bytes.clone(), chunk.placement, fill).await;
         }
     }
 
@@ -173,7 +177,7 @@ impl DataCache {
             }
             // The peer may have stopped waiting.
             let _ = reply.send(fetched.map(|fetched| fetched.matches.then_some(fetched.bytes)));
-            this.store(to_cache, permit).await;
+            this.store(to_cache, Fill::Read, permit).await;
         }));
         replied.await.unwrap_or(Err(SourceError::Unavailable))
     }

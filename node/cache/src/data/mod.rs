@@ -4,16 +4,17 @@ mod atime;
 mod fetch_permit;
 mod fill;
 mod open;
+mod parts;
 mod prefetch;
 
 use std::{
     ops::Range,
-    sync::Arc,
+    sync::{Arc, atomic::AtomicU64},
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
 use bytes::{Bytes, BytesMut};
-use forebay_store::{Cache, ChunkKey, Placement, Tier};
+use forebay_store::{Cache, ChunkKey, Fill, Placement, Tier};
 use forebay_telemetry::trace;
 use forebay_vfs::{
     Credentials, FileAttributes, SourceError,
@@ -21,8 +22,12 @@ use forebay_vfs::{
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-pub(crate) use self::open::{Opening, StalePolicy};
-use self::{atime::AtimeTracker, fetch_permit::FetchPermit, fill::Fetched};
+use self::{atime::AtimeTracker, fetch_permit::FetchPermit, fill::Fetched, parts::Touches};
+pub(crate) use self::{
+    open::{Opening, StalePolicy},
+    parts::PART_MAX,
+    prefetch::Guess,
+};
 use crate::{
     CHUNK, OnPartition, WaitCause,
     attributes::AttributeCache,
@@ -67,6 +72,7 @@ pub(crate) struct ChunkTarget {
     /// [`version_of`] the attributes that the chunk belongs to.
     pub(crate) version: u64,
     pub(crate) intent: Intent,
+    fill: Fill,
 }
 
 /// Why a chunk is fetched.
@@ -100,6 +106,11 @@ pub(crate) struct DataCache {
     /// The opens that fetch the data of a small file, by its key.
     piggybacks: SingleFlight<u128, ()>,
     atimes: AtimeTracker,
+    /// Isolated small reads, and those of them that went to the source.
+    touches: Touches,
+    misses: Touches,
+    /// The bytes of small files that are being prefetched.
+    guessing: Arc<AtomicU64>,
     /// Permits for read-ahead.
     readahead_permits: Arc<Semaphore>,
     /// The number of those permits.
@@ -120,7 +131,8 @@ impl DataCache {
         export: u64,
         url: &str,
     ) -> Self {
-        let ram = cache.stats().ram.capacity;
+        let stats = cache.stats();
+        let ram = stats.ram.capacity;
         Self {
             context,
             attributes,
@@ -130,6 +142,9 @@ impl DataCache {
             fills: SingleFlight::default(),
             piggybacks: SingleFlight::default(),
             atimes: AtimeTracker::new(url),
+            guessing: Arc::default(),
+            touches: Touches::of_reads(ram),
+            misses: Touches::of_misses(ram + stats.nvme.capacity),
             readahead_permits: Arc::new(Semaphore::new(readahead_limit(ram))),
             readahead_limit: readahead_limit(ram),
             whole_file_permits: Arc::new(Semaphore::new(readahead_limit(ram) / 4)),
@@ -161,20 +176,24 @@ impl DataCache {
         if chunk.len() as u64 != chunk_length(size, index) {
             return None;
         }
-        self.record_read(None, file, offset, count as u64);
-        self.count_ram(file, key.index, end - offset);
+        let is_isolated = self.record_read(None, file, offset, count as u64);
+        self.count_ram(file, key.index, end - offset, is_isolated);
         let start = index * CHUNK;
         let range = (offset - start) as usize..(end - start) as usize;
         let part = chunk.slice(range);
         self.cache.note_sent(&key, &part);
+        self.cache.note_served(part.len() as u64);
         Some((part, end == size))
     }
 
     /// Counts bytes served from RAM. The first read of a prefetched chunk counts for the chunk's origin.
-    fn count_ram(&self, file: &CachedFile, index: u32, bytes: u64) {
-        match self.take_unread(file, index) {
-            Some(origin) => self.count_fetched(origin, bytes),
-            None => self.context.counters.ram_bytes.increment(bytes),
+    fn count_ram(&self, file: &CachedFile, index: u32, bytes: u64, is_isolated: bool) {
+        let Some(origin) = self.take_unread(file, index) else {
+            return self.context.counters.ram_bytes.increment(bytes);
+        };
+        self.count_fetched(origin, bytes);
+        if is_isolated {
+            self.record_widening(file, index);
         }
     }
 
@@ -206,21 +225,28 @@ impl DataCache {
         offset: u64,
         count: usize,
     ) -> Result<(Bytes, bool), SourceError> {
-        let validated = self.attributes.revalidate_or_stale(user, file, Freshness::Timeout).await?;
+        let settles_at = file.state().settles_at().filter(|at| *at > Instant::now());
+        if let Some(at) = settles_at {
+            // Whatever is fetched before the version is stable would be fetched again.
+            tokio::time::sleep_until(at.into()).await;
+        }
+        let need = if settles_at.is_some() { Freshness::Now } else { Freshness::Timeout };
+        let validated = self.attributes.revalidate_or_stale(user, file, need).await?;
         let version_id = self.usable_version_id(file, &validated);
         let (size, attributes) = (validated.attributes.size, validated.attributes);
         if offset >= size || count == 0 {
             return Ok((Bytes::new(), offset >= size));
         }
-        self.record_read(Some(user), file, offset, count as u64);
+        let is_isolated = self.record_read(Some(user), file, offset, count as u64);
         let end = size.min(offset + count as u64);
         let indices = offset / CHUNK..(end - 1) / CHUNK + 1;
         let mut parts = Vec::with_capacity(2);
         for index in indices {
             let start = index * CHUNK;
             let range = offset.max(start) - start..end.min(start + CHUNK) - start;
-            let part = self.read_part(user, file, (index, version_id), range.clone()).await?;
+            let part = self.read_part(user, file, (index, version_id), range.clone(), is_isolated).await?;
             let is_short = (part.len() as u64) < range.end - range.start;
+            self.cache.note_served(part.len() as u64);
             parts.push(part);
             if is_short {
                 // The source returns fewer bytes only at the end of the file, which has become shorter.
@@ -260,18 +286,25 @@ impl DataCache {
         file: &Arc<CachedFile>,
         (index, version_id): (u64, Option<u64>),
         range: Range<u64>,
+        is_isolated: bool,
     ) -> Result<Bytes, SourceError> {
         let is_same_version = |target: &ChunkTarget| version_id == Some(target.key.version);
         let Some(target) = self.target(file, index).filter(is_same_version) else {
             // The file is being mutated or its version is uncertain, so the data must not be cached.
             return self.read_uncached(user, file, index, range).await;
         };
+        let is_isolated = is_isolated && target.length >= 2 * PART_MAX;
+        let prefers_part = is_isolated && self.prefers_part(self.touches.record(&target.key));
+        if prefers_part && let Some(part) = self.part_from_store(&target, &range).await {
+            self.take_unread(file, target.key.index);
+            return Ok(part);
+        }
         if let Some((chunk, tier)) = self.cache.get(&target.key).await
             && chunk.len() as u64 == target.length
         {
             let part = slice(&chunk, &range);
             match tier {
-                Tier::Ram => self.count_ram(file, target.key.index, part.len() as u64),
+                Tier::Ram => self.count_ram(file, target.key.index, part.len() as u64, is_isolated),
                 Tier::Nvme => {
                     self.take_unread(file, target.key.index);
                     self.context.counters.nvme_bytes.increment(part.len() as u64);
@@ -282,6 +315,32 @@ impl DataCache {
         if is_churning(file, &target, &range) {
             return self.read_uncached(user, file, index, range).await;
         }
+        let is_in_flight = self.is_fetching(&target);
+        if !is_in_flight {
+            self.context.ledger.record_failure(Item::Chunk(file.key().into(), target.key.index));
+        }
+        // A fetch that has started as read-ahead is now for a client.
+        let was_prefetched = self.take_unread(file, target.key.index).is_some();
+        if is_isolated && is_in_flight && was_prefetched {
+            self.record_widening(file, target.key.index);
+        } else if !is_in_flight
+            && (is_isolated || parts::is_changing_tail(file, target.key.index, &range))
+            && let Some(part) = self.part_from_elsewhere((user, file), (&target, &range), prefers_part).await
+        {
+            return part;
+        }
+        self.fetch_part(user, file, target, range).await
+    }
+
+    /// Waits for the fetch of a chunk, and returns a range of it.
+    async fn fetch_part(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+        target: ChunkTarget,
+        range: Range<u64>,
+    ) -> Result<Bytes, SourceError> {
+        let index = u64::from(target.key.index);
         let wait = async || {
             let (fetch, joined) = self.fetch(for_client(user), file, target, ());
             tokio::time::timeout(READ_WAIT, fetch).await.map(|fetched| (fetched, joined))
@@ -303,8 +362,7 @@ impl DataCache {
             Err(_) => return Err(SourceError::Unavailable),
         };
         let part = slice(&chunk.bytes, &range);
-        // The fetch may have started as read-ahead, but the chunk has now been read.
-        self.take_unread(file, target.key.index);
+        self.cache.note_read(&target.key);
         self.count_fetched(chunk.origin, part.len() as u64);
         Ok(part)
     }
@@ -320,6 +378,7 @@ impl DataCache {
         let count = u32::try_from(range.end - range.start).unwrap_or(u32::MAX);
         let bytes = self.read_from_source(&for_client(user), file, index * CHUNK + range.start, count).await?;
         self.count_fetched(ChunkOrigin::Source, bytes.len() as u64);
+        self.cache.note_bypassed(bytes.len() as u64);
         Ok(bytes)
     }
 
@@ -351,7 +410,7 @@ impl DataCache {
         }
         let key = chunk_key(file, state.version_id(), index)?;
         let (length, version) = (chunk_length(state.attributes.size, index), version_of(&state.attributes));
-        Some(ChunkTarget { key, epoch: state.epoch, length, version, intent: Intent::Read })
+        Some(ChunkTarget { key, epoch: state.epoch, length, version, intent: Intent::Read, fill: Fill::Read })
     }
 
     /// Starts a fetch of a chunk, or joins the one in flight and returns `true`. The fetch continues if its callers are
@@ -374,7 +433,8 @@ impl DataCache {
             }
             // Readers get the data first.
             leader.publish(read);
-            this.store(to_cache, permit).await;
+            let is_awaited = ctx.purpose == Purpose::Ahead && !file.state().is_unread(target.key.index);
+            this.store(to_cache, if is_awaited { Fill::Read } else { target.fill }, permit).await;
             drop((leader, guard));
         }));
         (fetch, false)
@@ -389,7 +449,8 @@ impl DataCache {
         (index, intent): (u64, Intent),
         guard: OwnedSemaphorePermit,
     ) -> Result<WarmChunk, SourceError> {
-        let target = ChunkTarget { intent, ..self.target(file, index).ok_or(SourceError::Unavailable)? };
+        let target =
+            ChunkTarget { intent, fill: Fill::Warm, ..self.target(file, index).ok_or(SourceError::Unavailable)? };
         if self.cache.contains(&target.key).is_some() {
             if intent == Intent::Pin && file.state().version.is_stable() {
                 self.cache.persist(target.key, self.placement(true)).await;
@@ -430,9 +491,11 @@ impl DataCache {
         Some((key, state.version.is_stable() && !is_from_owner))
     }
 
-    pub(crate) async fn insert_chunk(&self, key: ChunkKey, bytes: Bytes, placement: Placement) {
-        // A failure to pin is reported by the pin operation.
-        let _ = self.cache.insert(key, bytes, placement).await;
+    pub(crate) async fn insert_chunk(&self, key: ChunkKey, bytes: Bytes, placement: Placement, fill: Fill) {
+        if fill == Fill::Read {
+            self.context.ledger.record_demand(bytes.len() as u64);
+        }
+        self.cache.admit(key, bytes, placement, fill).await;
     }
 
     pub(crate) fn placement(&self, durable: bool) -> Placement {
@@ -447,7 +510,7 @@ impl DataCache {
         file: &CachedFile,
         attributes: &FileAttributes,
         data: &Data,
-        stamp: RequestStamp,
+        (stamp, fill): (RequestStamp, Fill),
     ) {
         self.atimes.record_read(file.key());
         let length = data.bytes.len() as u64;
@@ -460,14 +523,14 @@ impl DataCache {
                 file.state().set_unread_origin(0, ChunkOrigin::Peer);
                 self.context.counters.peer_bytes.increment(length);
             }
-            self.insert_chunk(key, data.bytes.clone(), self.placement(durable)).await;
+            self.insert_chunk(key, data.bytes.clone(), self.placement(durable), fill).await;
         }
     }
 
     /// Caches a chunk in RAM under the tentative version ID that a local mutation created.
     pub(crate) async fn insert_tentative(&self, file: &CachedFile, version_id: u64, index: u64, bytes: Bytes) {
         if let Some(key) = chunk_key(file, version_id, index) {
-            self.insert_chunk(key, bytes, self.placement(false)).await;
+            self.cache.admit(key, bytes, self.placement(false), Fill::Read).await;
         }
     }
 

@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use forebay_store::Fill;
 use forebay_vfs::{
     Credentials, FileKind, SourceError,
     remote::{LookupOptions, LookupTarget, ObjectInfo},
@@ -65,12 +66,12 @@ impl DataCache {
         user: &Credentials,
         info: &ObjectInfo,
         cached: Option<&Arc<CachedFile>>,
-        stamp: RequestStamp,
+        (stamp, fill): (RequestStamp, Fill),
     ) -> Arc<CachedFile> {
         let file = self.attributes.admit_with_access(user, info, cached, stamp);
         if let Some(data) = &info.data {
             let stamp = self.attributes.stamp_reply(stamp, &info.attributes_from, file.cluster_key());
-            self.insert_small(&file, &info.attributes, data, stamp).await;
+            self.insert_small(&file, &info.attributes, data, (stamp, fill)).await;
         }
         file
     }
@@ -165,7 +166,7 @@ impl DataCache {
             .await
         {
             Ok(info) => {
-                self.admit_object(user, &info, Some(file), stamp).await;
+                self.admit_object(user, &info, Some(file), (stamp, Fill::Read)).await;
                 Ok(())
             }
             Err(SourceError::Unavailable) => {

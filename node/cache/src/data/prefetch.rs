@@ -1,18 +1,33 @@
 //! Speculative fetches of chunks: read-ahead, whole files after scattered reads, and the first chunk before an open.
 
-use std::{sync::Arc, time::Instant};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Instant,
+};
 
-use forebay_store::Tier;
+use forebay_store::{Fill, Tier};
 use forebay_vfs::Credentials;
 
-use super::{ChunkTarget, DataCache};
+use super::{ChunkTarget, DataCache, PART_MAX};
 use crate::{
     CHUNK,
     file::{CachedFile, ChunkOrigin},
-    ledger::{Item, Mechanism, QUEUE_TIMEOUT, data_cost},
+    ledger::{Cost, Item, Mechanism, QUEUE_TIMEOUT, data_cost},
     readahead::Extent,
     speculative,
 };
+
+/// See [`DataCache::begin_guess`].
+pub(crate) struct Guess(Arc<AtomicU64>, u64);
+
+impl Drop for Guess {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Relaxed);
+    }
+}
 
 impl DataCache {
     /// The maximum read-ahead of one stream, in chunks. A quarter of the permits is left for chunks that are being
@@ -22,31 +37,33 @@ impl DataCache {
         limit.min((self.readahead_limit as u64 * 3 / 4).max(crate::readahead::WINDOW_MIN))
     }
 
-    /// Records a read and its user, and starts read-ahead if the read continues a stream.
+    /// Records a read and its user, and starts read-ahead if the read continues a stream. Returns whether it is an
+    /// isolated small read of a large file.
     pub(super) fn record_read(
         self: &Arc<Self>,
         user: Option<&Credentials>,
         file: &CachedFile,
         offset: u64,
         count: u64,
-    ) {
-        let indices = {
+    ) -> bool {
+        let (indices, is_streaming) = {
             let mut state = file.state();
             let size = state.attributes.size;
             if size <= CHUNK {
-                return;
+                return false;
             }
             let cold = state.cold_mut();
             if user.is_some() && cold.reads_as.as_ref() != user {
                 cold.reads_as = user.cloned();
             }
-            cold.reads.on_read(offset, count, size, CHUNK, self.readahead_max())
+            (cold.reads.on_read(offset, count, size, CHUNK, self.readahead_max()), cold.reads.is_streaming())
         };
         if !indices.is_empty()
             && let Some(file) = self.attributes.table.get(file.key())
         {
             self.read_ahead(&file, indices);
         }
+        count <= PART_MAX && !is_streaming
     }
 
     /// Records that a read waits for the source. Extends its read-ahead, and fetches the whole file if that is due.
@@ -70,7 +87,7 @@ impl DataCache {
         }
     }
 
-    /// Starts read-ahead of chunks, until the limit of read-ahead in flight is reached.
+    /// Starts read-ahead of chunks, until the limit of those in flight or of unread ones is reached.
     fn read_ahead(self: &Arc<Self>, file: &Arc<CachedFile>, indices: Vec<u64>) {
         // The last reader's credentials suffice, since that user could have read the data.
         let user = file.state().cold().and_then(|cold| cold.reads_as.clone());
@@ -81,18 +98,20 @@ impl DataCache {
             if tier == Some(Tier::Ram) {
                 continue;
             }
-            let Ok(permit) = self.readahead_permits.clone().try_acquire_owned() else {
+            let permit = self.readahead_permits.clone().try_acquire_owned().ok();
+            let has_room =
+                || if tier.is_some() { self.cache.may_read_ahead() } else { self.cache.has_room_for(Fill::Stream, 0) };
+            let Some(permit) = permit.filter(|_| has_room()) else {
                 file.state().cold_mut().reads.put_back(index, CHUNK);
                 return self.context.counters.ahead_dropped.increment(tier.is_none().into());
             };
             if tier.is_none() {
-                self.speculate(&user, file, target, (Mechanism::ReadAhead, 0), permit);
+                self.speculate(&user, file, target, (Mechanism::ReadAhead, Fill::Stream), permit);
                 continue;
             }
             let this = self.clone();
             tokio::spawn(async move {
-                // The lookup promotes the chunk to RAM; the result is not needed.
-                let _ = this.cache.get(&target.key).await;
+                this.cache.read_ahead(&target.key).await;
                 drop(permit);
             });
         }
@@ -111,13 +130,7 @@ impl DataCache {
             };
             if self.cache.contains(&target.key).is_none() {
                 let Ok(permit) = self.readahead_permits.clone().try_acquire_owned() else { return };
-                self.speculate(
-                    &user,
-                    &file,
-                    target,
-                    (Mechanism::ReadAhead, data_cost(target.length)),
-                    (file_permit, permit),
-                );
+                self.speculate(&user, &file, target, (Mechanism::ReadAhead, Fill::Guess), (file_permit, permit));
             }
         }
     }
@@ -126,37 +139,66 @@ impl DataCache {
     pub(crate) fn prefetch_head(self: &Arc<Self>, user: &Credentials, file: &Arc<CachedFile>, mechanism: Mechanism) {
         if self.readahead_max() > 0
             && file.state().is_head_worth_prefetching()
+            && self.context.ledger.may_widen()
             && let Some(target) = self.target(file, 0)
             && let Ok(permit) = self.readahead_permits.clone().try_acquire_owned()
         {
-            self.speculate(user, file, target, (mechanism, data_cost(target.length)), permit);
+            self.speculate(user, file, target, (mechanism, Fill::Guess), permit);
         }
     }
 
-    /// Starts a speculative fetch, unless the chunk is in flight or the prefetch credit does not cover `cost`. `guard`
-    /// is released once the chunk is cached.
+    /// Whether a file's first chunk is neither cached nor being fetched.
+    pub(crate) fn lacks_head(&self, file: &CachedFile) -> bool {
+        self.target(file, 0).is_some_and(|head| !self.is_fetching(&head) && self.cache.contains(&head.key).is_none())
+    }
+
+    pub(super) fn is_fetching(&self, target: &ChunkTarget) -> bool {
+        self.fetching.get(&(target.key, target.epoch)).is_some()
+    }
+
+    /// The cost of prefetching `bytes` that no stream is about to read; `None` if the cache has no room for them.
+    pub(crate) fn guess_cost(&self, calls: u32, bytes: u64) -> Option<Cost> {
+        let bytes = if self.cache.is_full() { bytes } else { 0 };
+        self.cache.has_room_for(Fill::Guess, self.guessing.load(Relaxed)).then_some(Cost { calls, bytes })
+    }
+
+    /// Counts the data of a small file as in flight, for as long as the result exists.
+    pub(crate) fn begin_guess(&self, bytes: u64) -> Guess {
+        self.guessing.fetch_add(bytes, Relaxed);
+        Guess(self.guessing.clone(), bytes)
+    }
+
+    /// Starts a speculative fetch, unless the chunk is in flight or the ledger refuses a guess. `guard` is released
+    /// once the chunk is cached.
     fn speculate(
         self: &Arc<Self>,
         user: &Credentials,
         file: &Arc<CachedFile>,
         target: ChunkTarget,
-        (mechanism, cost): (Mechanism, u32),
+        (mechanism, fill): (Mechanism, Fill),
         guard: impl Send + 'static,
     ) {
         let (key, index) = (file.key().into(), target.key.index);
         // The use of a predicted file is reported with its OPEN, and that of any other chunk with its first READ.
         let item = if mechanism == Mechanism::ReadAhead { Item::Chunk(key, index) } else { Item::Head(key) };
-        if self.fetching.get(&(target.key, target.epoch)).is_none() && self.context.ledger.issue(item, mechanism, cost)
-        {
+        let cost = match fill {
+            Fill::Stream => Some(Cost::default()),
+            _ => self.guess_cost(data_cost(target.length), target.length),
+        };
+        if !self.is_fetching(&target) && cost.is_some_and(|cost| self.context.ledger.issue(item, mechanism, cost)) {
             self.context.counters.ahead_chunks.increment(1);
             file.state().set_unread(index);
-            drop(self.fetch(speculative(user), file, target, guard));
+            drop(self.fetch(speculative(user), file, ChunkTarget { fill, ..target }, guard));
         }
     }
 
     /// Records a read of a chunk. Returns its origin if it is the first read of a prefetched one.
     pub(super) fn take_unread(&self, file: &CachedFile, index: u32) -> Option<ChunkOrigin> {
         let origin = file.state().take_unread_origin(index)?;
+        if origin == ChunkOrigin::Widened {
+            self.context.ledger.record_widening_use();
+            return None;
+        }
         self.context.ledger.record_use([Item::Chunk(file.key().into(), index)]);
         Some(origin)
     }

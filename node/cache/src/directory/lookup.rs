@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Instant};
 
 use bytes::Bytes;
 use forebay_meta::state::FileKey;
+use forebay_store::Fill;
 use forebay_vfs::{
     Credentials, FileAttributes, FileKind, SourceError,
     remote::{AttributeSource, LookupOptions, LookupResult, LookupTarget, ObjectInfo},
@@ -232,7 +233,7 @@ impl DirectoryCache {
         let change = reply.directory.as_ref().map(|attributes| attributes.change);
         match &reply.object {
             Ok(object) => {
-                let file = self.data.admit_object(user, object, None, stamp).await;
+                let file = self.data.admit_object(user, object, None, (stamp, Fill::Read)).await;
                 record_name(&file, (dir, name), stamp);
                 if let Some(version_id) = current {
                     self.set_name_if(dir, name, Some(file.key()), stamp, version_id);
@@ -269,6 +270,7 @@ impl DirectoryCache {
     /// Caches a dentry unless the directory has changed since the request. A negative dentry is cached only if the
     /// policy would serve it.
     fn set_name_if(&self, dir: &CachedFile, name: &[u8], key: Option<u128>, stamp: RequestStamp, version_id: u64) {
+        self.attributes.make_room_for_names(dir);
         let mut state = dir.state();
         if state.changing > 0 || state.epoch > stamp.epoch || state.version_id() != version_id {
             return;

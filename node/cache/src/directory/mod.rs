@@ -418,6 +418,7 @@ impl DirectoryCache {
             }
             current.then_some(state.version_id())
         };
+        self.attributes.make_room_for_names(dir);
         let is_fresh = page.fresh;
         let page = self.resolve_page(dir, cookie, page, stamp, current);
         if let Some(version_id) = current.filter(|_| is_shareable) {

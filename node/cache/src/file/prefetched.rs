@@ -4,7 +4,7 @@ use super::FileState;
 use crate::policy::is_stable;
 
 /// The maximum number of prefetched, unread chunks tracked for one file. Reads of older ones count as cache hits.
-const UNREAD_MAX: usize = 128;
+const UNREAD_MAX: usize = 256;
 
 /// Where a chunk came from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -13,6 +13,8 @@ pub(crate) enum ChunkOrigin {
     Source,
     /// Its bytes count as served on arrival, because the peer counts whole chunks too.
     Peer,
+    /// A small part of it has been read, and the next read is a cache hit.
+    Widened,
 }
 
 impl FileState {
@@ -36,10 +38,16 @@ impl FileState {
     /// Records that a chunk was fetched before its first read.
     pub fn set_unread(&mut self, index: u32) {
         let unread = &mut self.cold_mut().unread;
+        unread.retain(|unread| unread.0 != index);
         if unread.len() == UNREAD_MAX {
             unread.remove(0);
         }
         unread.push((index, ChunkOrigin::Source));
+    }
+
+    /// Whether a chunk is being prefetched, or has been, and no client has asked for it yet.
+    pub(crate) fn is_unread(&self, index: u32) -> bool {
+        self.cold().is_some_and(|cold| cold.unread.iter().any(|it| it.0 == index && it.1 != ChunkOrigin::Widened))
     }
 
     /// Records the origin of a chunk that is marked as unread.

@@ -1,5 +1,7 @@
 //! The progress of an operator command: totals, the current path and a bounded list of failures.
 
+use std::sync::Arc;
+
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -79,19 +81,33 @@ struct Inner {
 
 /// Progress that the workers update and observers read.
 #[derive(Debug, Default)]
-pub struct Progress(Mutex<Inner>);
+pub struct Progress(Mutex<Inner>, Option<Arc<Progress>>);
 
 impl Progress {
+    /// The progress of a part of the work, which also counts for the whole.
+    pub fn part(self: &Arc<Self>) -> Self {
+        Self(Mutex::default(), Some(self.clone()))
+    }
+
     pub fn update(&self, add: impl FnOnce(&mut Totals)) {
-        add(&mut self.0.lock().totals);
+        let mut inner = self.0.lock();
+        let before = inner.totals;
+        add(&mut inner.totals);
+        self.1.iter().for_each(|whole| whole.add(&inner.totals.since(&before)));
+    }
+
+    fn add(&self, more: &Totals) {
+        self.update(|totals| *totals = totals.plus(more));
     }
 
     /// Sets the current path.
     pub fn at(&self, path: String) {
+        self.1.iter().for_each(|whole| whole.at(path.clone()));
         self.0.lock().current = path;
     }
 
     pub fn fail(&self, path: String, reason: String) {
+        self.1.iter().for_each(|whole| whole.fail(path.clone(), reason.clone()));
         let mut inner = self.0.lock();
         inner.totals.failed += 1;
         if inner.failures.len() < FAILURES_MAX {

@@ -39,7 +39,7 @@ pub(super) enum Job {
     Open(Box<TreeEntry>, u32),
     /// The chunk at this index. Dequeuing it queues the next one.
     Chunk(Arc<LargeFile>, u64),
-    /// Cached files to pin.
+    /// Cached files to persist, and to pin if that is requested.
     Pin(Vec<TreeEntry>),
     /// Files of which this node owns no stripe.
     Unpin(Vec<TreeEntry>),

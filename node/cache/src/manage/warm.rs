@@ -14,18 +14,18 @@ use std::{
     time::Duration,
 };
 
+use forebay_store::Fill;
 use forebay_vfs::{
     FileKind, SourceError,
     remote::{LookupOptions, LookupResult, LookupTarget, ObjectInfo},
 };
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use tokio::sync::Semaphore;
 
 use super::{
     SelectedTarget, Target,
     progress::Progress,
     queue::{Job, LargeFile, Queue},
-    selection::{Selection, Stripes},
+    selection::{Selection, Stripes, WarmLimits},
     walk::{RetryTimer, Step, TreeEntry, Walk},
 };
 use crate::CHUNK;
@@ -68,8 +68,7 @@ struct Warmer<'a> {
     progress: &'a Progress,
     pin: bool,
     retry: Arc<RetryTimer>,
-    /// Limits the chunks that are in flight or waiting to be cached.
-    chunk_permits: Arc<Semaphore>,
+    limits: WarmLimits,
     timed_out: AtomicBool,
 }
 
@@ -97,7 +96,7 @@ impl SelectedTarget<'_> {
             progress,
             pin: options.pin,
             retry: Arc::new(RetryTimer::new(SOURCE_TIMEOUT)),
-            chunk_permits: Arc::new(Semaphore::new(parallel)),
+            limits: self.selection.shared_limits.clone().unwrap_or_else(|| WarmLimits::new(parallel)),
             timed_out: AtomicBool::new(false),
         };
         let mut walk = Walk::new(self, !self.selection.is_listed, warmer.retry.clone());
@@ -167,7 +166,7 @@ impl Warmer<'_> {
                 queue.push(entry);
             }
         }
-        if self.pin && !present.is_empty() {
+        if !present.is_empty() {
             queue.ready.push_back(Job::Pin(present));
         }
         if self.pin && !foreign.is_empty() {
@@ -177,6 +176,7 @@ impl Warmer<'_> {
 
     /// Runs a job and returns its follow-up jobs.
     async fn run(&self, job: Job) -> Vec<Job> {
+        let _permit = self.limits.jobs.acquire().await;
         match job {
             Job::Batch(files) => self.fetch_batch(files).await,
             Job::Open(entry, attempt) => self.start_large(*entry, attempt).await.into_iter().collect(),
@@ -313,7 +313,7 @@ impl Warmer<'_> {
 
     /// Caches an object and its piggybacked data. Waits while the cache has no room.
     async fn cache_object(&self, object: &ObjectInfo, stamp: RequestStamp) -> Arc<CachedFile> {
-        let file = self.target.source.data.admit_object(&self.target.user, object, None, stamp).await;
+        let file = self.target.source.data.admit_object(&self.target.user, object, None, (stamp, Fill::Warm)).await;
         // The first read of a warmed file counts as a cache hit.
         file.state().take_unread(0);
         file
@@ -362,7 +362,7 @@ impl Warmer<'_> {
     async fn fetch_chunk(&self, large: Arc<LargeFile>, index: u64) -> Option<Job> {
         while !large.failed.load(Ordering::Relaxed) {
             // The semaphore is never closed.
-            let permit = self.chunk_permits.clone().acquire_owned().await.ok()?;
+            let permit = self.limits.chunks.clone().acquire_owned().await.ok()?;
             let (source, user) = (&self.target.source, &self.target.user);
             let intent = if self.pin { Intent::Pin } else { Intent::Warm };
             match source.data.warm_chunk(user, &large.file, (index, intent), permit).await {
@@ -430,8 +430,13 @@ impl Warmer<'_> {
     }
 
     /// Confirms that all of a file is pinned. A file that does not fit or is still changing is unpinned and reported.
+    /// Without a pin, ensures that this node's own stripes are on NVMe, which may have declined them from clients.
     async fn confirm_pin(&self, entry: &TreeEntry) {
         if !self.pin {
+            let (source, stripes) = (&self.target.source, &self.target.stripes);
+            if !stripes.are_all() || source.context.ownership.owners() == 1 {
+                source.persist_stripes(entry, stripes).await;
+            }
             return;
         }
         let pinned = match self.target.source.is_tentative(entry) {

@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use forebay_store::Fill;
 use forebay_vfs::{
     Credentials, FileKind,
     remote::{LookupOptions, LookupTarget},
@@ -15,11 +16,11 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::Prefetcher;
 use crate::{
-    data::Opening,
+    data::{Guess, Opening},
     directory::relisting_cost,
     file::{CachedFile, Freshness, Needs, digest},
     key::Key,
-    ledger::{CALL_COST, Item, Mechanism, QUEUE_TIMEOUT},
+    ledger::{CALL_COST, Cost, Item, Mechanism, QUEUE_TIMEOUT},
     policy::{REFRESH_SHARE, SMALL_FILE_MAX},
     single_flight::Leader,
     speculative,
@@ -40,6 +41,7 @@ struct Claim {
     file: Arc<CachedFile>,
     item: Item,
     _leader: Leader<u128, ()>,
+    data: Option<Guess>,
 }
 
 impl Drop for Claim {
@@ -113,7 +115,7 @@ impl Prefetcher {
         }
         let state = file.state();
         let is_offline = state.attributes.space_used == 0 && state.attributes.size > INLINE_MAX;
-        if state.is_volatile() || is_offline && mechanism == Mechanism::Siblings { Needs::NONE } else { missing }
+        if state.is_volatile() || is_offline && mechanism.is_siblings() { Needs::NONE } else { missing }
     }
 
     /// Waits until this many speculative calls may be sent. `None` if the prediction should be dropped.
@@ -209,7 +211,9 @@ impl Prefetcher {
             }
             listed.extend(objects.iter().map(|it| it.file.key()));
             // The listing bears the cost.
-            let claim = |it: &&Revalidation| self.claim(&it.file, Item::Metadata(it.file.key().into()), mechanism, 0);
+            let claim = |it: &&Revalidation| {
+                self.claim(&it.file, Item::Metadata(it.file.key().into()), mechanism, Cost::default())
+            };
             let claims: Vec<_> = objects.iter().filter_map(claim).collect();
             let (this, user) = (self.clone(), user.clone());
             let mut rest: Vec<_> = objects.into_iter().cloned().collect();
@@ -231,10 +235,10 @@ impl Prefetcher {
     }
 
     /// Registers a prefetch, unless one is in flight for the object or the credit does not cover it.
-    fn claim(&self, file: &Arc<CachedFile>, item: Item, mechanism: Mechanism, cost: u32) -> Option<Claim> {
+    fn claim(&self, file: &Arc<CachedFile>, item: Item, mechanism: Mechanism, cost: Cost) -> Option<Claim> {
         let leader = self.fetching.join(file.key()).1.filter(|_| self.context.ledger.issue(item, mechanism, cost))?;
         file.marks.set_fetching(true);
-        Some(Claim { file: file.clone(), item, _leader: leader })
+        Some(Claim { file: file.clone(), item, _leader: leader, data: None })
     }
 
     /// Sends one request for the objects that still lack something.
@@ -247,8 +251,11 @@ impl Prefetcher {
             }
             let (key, size) = (file.key().into(), file.state().attributes.size);
             let item = if missing.has(Needs::DATA) { Item::Head(key) } else { Item::Metadata(key) };
-            let Some(claim) = self.claim(file, item, mechanism, self.cost_of(missing, size)) else { continue };
+            let calls = self.cost_of(missing, size);
+            let cost = if missing.has(Needs::DATA) { self.data.guess_cost(calls, size) } else { Some(calls.into()) };
+            let Some(mut claim) = cost.and_then(|cost| self.claim(file, item, mechanism, cost)) else { continue };
             if missing.has(Needs::DATA) {
+                claim.data = Some(self.data.begin_guess(size));
                 self.context.counters.ahead_files.increment(1);
                 options.read = options.read.max(size.min(SMALL_FILE_MAX) as u32);
             }
@@ -278,7 +285,7 @@ impl Prefetcher {
             for claim in claims {
                 match replies.next().map(|reply| reply.and_then(|reply| reply.object)) {
                     Some(Ok(object)) => {
-                        this.data.admit_object(&ctx.user, &object, Some(&claim.file), stamp).await;
+                        this.data.admit_object(&ctx.user, &object, Some(&claim.file), (stamp, Fill::Guess)).await;
                         claim.file.marks.reset();
                     }
                     // The error is left for a client's own request to find.

@@ -77,6 +77,10 @@ pub(super) struct History {
 }
 
 impl History {
+    pub(super) fn capacity(&self) -> u64 {
+        self.capacity
+    }
+
     pub(super) fn new(capacity: usize) -> Self {
         let capacity = (capacity as u64).clamp(1, u32::MAX.into());
         Self {

@@ -53,6 +53,8 @@ const DIRECTORIES_MAX: usize = 4_096;
 const USERS_MAX: usize = 256;
 const PROBED_NAMES_MAX: usize = 64;
 const WALKS_MAX: usize = 16;
+/// Resizing empties the history, so it waits for a change by this factor. The exports' shares of memory change often.
+const HISTORY_RESIZE_FACTOR: u64 = 4;
 /// How long refreshes are collected, so that they share a call.
 const REFRESH_DELAY: Duration = Duration::from_millis(10);
 
@@ -130,9 +132,11 @@ impl Prefetcher {
         Self { context, attributes, data, directories, fetching, probing: SingleFlight::default(), calls, state }
     }
 
-    pub(crate) fn reconfigure(&self, old: &CachedOptions, new: &CachedOptions) {
-        if old.metadata_bytes != new.metadata_bytes {
-            self.state.lock().history = new_history(new);
+    pub(crate) fn reconfigure(&self, options: &CachedOptions) {
+        let (history, mut state) = (new_history(options), self.state.lock());
+        let (old, new) = (state.history.capacity(), history.capacity());
+        if old.max(new) >= HISTORY_RESIZE_FACTOR * old.min(new) {
+            state.history = history;
         }
     }
 
@@ -173,6 +177,9 @@ impl Prefetcher {
         };
         if outcome == Outcome::Miss {
             ledger.record_failure(Item::Metadata(key));
+            if event.needs.has(Needs::DATA) && self.data.lacks_head(file) {
+                ledger.record_failure(Item::Head(key));
+            }
         }
         if is_miss {
             ledger.record_miss();
@@ -219,12 +226,12 @@ impl Prefetcher {
             let next = page.on_open(*index, outcome == Outcome::Late, || now);
             let parent = event.parent.filter(|_| !next.is_empty()).map(|dir| (dir, needs - Needs::DATA));
             let wants = parent.into_iter().chain(next.into_iter().map(|key| (key.into(), needs)));
-            self.start(&acting, Mechanism::Siblings, wants.collect());
+            self.start(&acting, Mechanism::InOrder, wants.collect());
             if outcome != Outcome::Miss && page.is_opened_in_order() {
                 return;
             }
         }
-        let was_prefetched = outcome != Outcome::Miss && prefetched_by == Some(Mechanism::Siblings);
+        let was_prefetched = outcome != Outcome::Miss && prefetched_by.is_some_and(Mechanism::is_siblings);
         if let Some(dir) = event.parent.or(listed.map(|(page, _)| page.dir)).filter(|_| is_miss || was_prefetched) {
             let mut budget = None;
             self.state

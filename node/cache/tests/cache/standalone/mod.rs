@@ -5,6 +5,7 @@ mod changes;
 mod clients;
 mod concurrent;
 mod data;
+mod full;
 mod listings;
 mod lookups;
 mod many_clients;
@@ -42,9 +43,13 @@ impl Bench {
 
     /// Creates a bench whose source is identified by `url`.
     pub async fn with_url(url: &str, options: CachedOptions) -> Self {
+        Self::with_cache(url, options, forebay_fixtures::ram_cache()).await
+    }
+
+    pub async fn with_cache(url: &str, options: CachedOptions, cache: Arc<forebay_store::Cache>) -> Self {
         let files = Files::default();
         let upstream = Upstream::new(files.0.clone());
-        let cached = CachedSource::new(("/x", url), upstream.clone(), forebay_fixtures::ram_cache(), options, 1);
+        let cached = CachedSource::new(("/x", url), upstream.clone(), cache, options, 1);
         let root = cached.root(&superuser()).await.unwrap();
         upstream.take_calls();
         Self { files, upstream, cached, root }

@@ -1,0 +1,148 @@
+//! A cache that is full: what prefetching and small reads cost the source, and that new names are still cached.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use forebay_cache::{CachedFile, CachedOptions, CachedVolume, Consistency, Policy};
+use forebay_fixtures::{apply, in_virtual_time, model::Content, superuser};
+use forebay_store::{Cache, CacheOptions};
+use forebay_vfs::volume::{Object, Volume};
+
+use crate::standalone::Bench;
+
+const MIB: u64 = 1 << 20;
+
+fn options() -> CachedOptions {
+    CachedOptions { policy: Policy::preset(Consistency::Scratch), atime: false, ..CachedOptions::default() }
+}
+
+/// A cache with this much RAM, over `count` files of `size` bytes.
+async fn bench(ram: u64, count: usize, size: u64, options: CachedOptions) -> Bench {
+    let bench = Bench::with_cache("test://x", options, Cache::open(CacheOptions::ram(ram)).unwrap()).await;
+    for file in 0..count {
+        let extents = [(0, Bytes::from_static(b"data"))].into();
+        bench.files.create(&format!("d{}/f{file}", file / 100), Content::File { size, extents });
+    }
+    bench.settle().await;
+    bench.upstream.delay_us.store(1000, Ordering::Relaxed);
+    bench
+}
+
+async fn find(bench: &Bench, file: usize) -> Arc<CachedFile> {
+    let dir = bench.lookup(&format!("d{}", file / 100)).await.unwrap();
+    bench.cached.lookup(&superuser(), &dir, format!("f{file}").as_bytes()).await.unwrap()
+}
+
+fn take_fetched(bench: &Bench) -> u64 {
+    bench.upstream.read_bytes.swap(0, Ordering::Relaxed)
+}
+
+#[apply(in_virtual_time)]
+async fn many_streams_fetch_each_byte_once() {
+    let bench = bench(128 * MIB, 42, 16 * MIB, options()).await;
+    let mut files = Vec::new();
+    for file in 0..42 {
+        files.push(find(&bench, file).await);
+    }
+    for streams in [&files[..10], &files[10..]] {
+        take_fetched(&bench);
+        for index in 0..16 {
+            for file in streams {
+                assert_eq!(bench.read(file, index * MIB, MIB as usize).await.len() as u64, MIB);
+            }
+        }
+    }
+    let fetched = take_fetched(&bench) / MIB;
+    assert!(fetched <= 32 * 16 * 21 / 20, "{fetched} MiB for 512");
+}
+
+#[apply(in_virtual_time)]
+async fn random_opens_of_cold_files_stop_wasting_the_source() {
+    const SIZE: u64 = 250 << 10;
+    let bench = bench(32 * MIB, 5000, SIZE, options()).await;
+    let (volume, user, mut order) = (CachedVolume(bench.cached.clone()), superuser(), (0..5000).collect::<Vec<_>>());
+    fastrand::Rng::with_seed(1).shuffle(&mut order);
+    for part in order.chunks(800).take(2) {
+        take_fetched(&bench);
+        for file in part {
+            let mut object: Arc<dyn Object> = bench.root.clone();
+            object = volume.lookup(&user, &object, format!("d{}", file / 100).as_bytes()).await.unwrap();
+            object = volume.lookup_to_open(&user, &object, format!("f{file}").as_bytes()).await.unwrap().0;
+            volume.read(&user, &object, 0, SIZE as usize).await.unwrap();
+        }
+    }
+    let ratio = take_fetched(&bench) as f64 / (800 * SIZE) as f64;
+    assert!(ratio <= 1.15, "{ratio}");
+}
+
+#[apply(in_virtual_time)]
+async fn headers_of_large_files_are_fetched_alone_until_more_is_read() {
+    let bench = bench(512 * MIB, 200, 16 * MIB, options()).await;
+    for part in [0..50, 50..150] {
+        take_fetched(&bench);
+        for file in part {
+            assert_eq!(&bench.read(&find(&bench, file).await, 0, 4096).await[..5], b"data\0");
+        }
+    }
+    assert!(take_fetched(&bench) <= 100 * 4096 * 5);
+    bench.upstream.take_calls();
+    for file in 150..200 {
+        let file = find(&bench, file).await;
+        for offset in [900_000, 0, 600_000, 300_000] {
+            bench.read(&file, offset, 4096).await;
+        }
+    }
+    let calls = bench.upstream.take_calls();
+    assert!(calls["read"] <= 55, "chunks are fetched whole again: {calls:?}");
+}
+
+#[apply(in_virtual_time)]
+async fn tail_of_a_growing_log_is_fetched_alone() {
+    let bench = Bench::new(Consistency::CloseToOpen).await;
+    bench.files.put("log", "first line");
+    bench.lookup("log").await.unwrap();
+    for round in 0..6 {
+        let end = 8 * MIB + 500_000 + round * 100;
+        bench.files.write_at("log", end - 4, b"line");
+        tokio::time::sleep(Duration::from_millis(1100)).await;
+        let file = bench.open("log").await.unwrap();
+        assert!(bench.read(&file, end - 4096, 4096).await.ends_with(b"line"));
+    }
+    assert!(take_fetched(&bench) <= 2 * 6 * 4096);
+}
+
+#[apply(in_virtual_time)]
+async fn new_names_are_cached_after_a_walk_beyond_the_budget() {
+    let bench = bench(MIB, 5000, 0, CachedOptions { metadata_bytes: MIB, ..options() }).await;
+    bench.cached.set_prefetching(false);
+    let mut directories = Vec::new();
+    for directory in 0..50 {
+        // A directory that is in use stays in the object table, with its names.
+        directories.push(bench.lookup(&format!("d{directory}")).await.unwrap());
+    }
+    for files in [0..4800, 4800..5000, 4800..5000, 4800..5000] {
+        bench.upstream.take_calls();
+        for file in files {
+            bench.cached.lookup(&superuser(), &directories[file / 100], format!("f{file}").as_bytes()).await.unwrap();
+        }
+    }
+    assert_eq!(bench.calls(), 0);
+}
+
+#[apply(in_virtual_time)]
+async fn version_with_a_future_ctime_becomes_stable_once_it_has_lasted() {
+    let bench = Bench::new(Consistency::Strict).await;
+    bench.files.put("f", "data");
+    let mut attributes = bench.files.stat("f");
+    attributes.changed.seconds += 86_400;
+    *bench.upstream.frozen.lock().unwrap() = Some(attributes);
+    let file = bench.lookup("f").await.unwrap();
+    for is_stable in [false, false, true, true] {
+        bench.size(&file).await;
+        assert_eq!(file.state().version.is_stable(), is_stable);
+        tokio::time::sleep(Duration::from_millis(1100)).await;
+    }
+}
