@@ -59,7 +59,7 @@ groups:
         annotations:
           runbook: docs/monitoring.md#forebaydisklost
           summary: "The NVMe store of {{ $labels.instance }} is unusable"
-          description: The node caches in RAM only. Its log names the error. Repair the disk or replace the node.
+          description: The node caches without that disk. Its log names the error. Repair the disk or replace the node.
 
       - alert: ForebayDamagedData
         expr: increase(forebay_cache_checksum_failures_total[1h]) > 0

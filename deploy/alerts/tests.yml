@@ -97,7 +97,7 @@ tests:
             exp_annotations:
               runbook: docs/monitoring.md#forebaydisklost
               summary: The NVMe store of a is unusable
-              description: The node caches in RAM only. Its log names the error. Repair the disk or replace the node.
+              description: The node caches without that disk. Its log names the error. Repair the disk or replace the node.
       - eval_time: 70m
         alertname: ForebayDamagedData
         exp_alerts:

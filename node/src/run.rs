@@ -96,7 +96,7 @@ pub(crate) async fn start_with(
     let recovery = Recovery::new(home, config.backup.key.clone(), (places, exports.clone()), config.grace, requests);
     Box::pin(recovery.settle(&status)).await?;
     status.send_replace("waiting for a quorum of the cluster".into());
-    let joining = Box::pin(membership::join(cluster, &config, fleet.as_ref(), &recovery));
+    let joining = Box::pin(membership::join(cluster, (&config, interop), fleet.as_ref(), &recovery));
     let cluster = forebay_cluster::join::with_status(status.clone(), joining).await?;
     status.send_replace("reading the exports and opening the cache".into());
     let started = match membership::with_cluster_exports(&cluster, config).await {

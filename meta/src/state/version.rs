@@ -44,6 +44,8 @@ pub enum Feature {
     /// The last node marks its backup as final. Members record their machines, and look for a Raft group that has
     /// replaced theirs.
     Generations,
+    /// Cache commands, pins and background jobs name their user.
+    CommandUsers,
 }
 
 impl Feature {
@@ -60,7 +62,7 @@ impl Feature {
             | Self::SharedSessions
             | Self::CacheJobs
             | Self::FloatingAddresses => 2,
-            Self::FileIdentities | Self::ClientRules | Self::Generations => 3,
+            Self::FileIdentities | Self::ClientRules | Self::Generations | Self::CommandUsers => 3,
         }
     }
 }

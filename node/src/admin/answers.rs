@@ -7,6 +7,7 @@ use super::{
     clients, nodes, problems,
     query::{Queries, Query, Responder},
     remote_jobs::RemoteJobs,
+    sizing,
 };
 
 #[derive(Default)]
@@ -22,6 +23,7 @@ impl Responder for Answers {
             Query::Problems { checks_sources: true } => to_value(problems::of_node(admin).await),
             Query::Problems { checks_sources: false } => to_value(problems::known(admin)),
             Query::Identity => to_value(nodes::identity(admin)),
+            Query::Sizing => to_value(sizing::Rates::of(admin)),
             Query::Clients { limit } => to_value(clients::of_node(admin, limit)),
             Query::Rankings { limit } => to_value(admin.server.activity.rankings(&admin.server.namespace, limit)),
             Query::State { file, with_opens } => to_value(clients::state(admin, file.as_deref(), with_opens)),

@@ -22,16 +22,18 @@ use forebay_cache::{
     manage::{
         FileRow, SelectedTarget, Target,
         progress::{self, Failure, Totals},
-        selection::{Exclusions, Selection},
+        selection::{Exclusions, Selection, WarmLimits},
         warm::{PARALLEL, PARALLEL_MAX, WarmOptions},
     },
 };
+use forebay_meta::state::Feature;
 use forebay_proto::{
     rpc,
     xdr::{List, Opaque},
 };
 use forebay_server::files::{Caller, Export};
-use forebay_vfs::Credentials;
+use forebay_vfs::{Credentials, FileKind};
+use futures_util::StreamExt as _;
 use globset::{GlobBuilder, GlobMatcher};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -119,6 +121,11 @@ pub(crate) struct Task {
     /// `warm`: fetch only listings and attributes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub metadata_only: bool,
+    /// The user and group as whom the source is read, before squashing. The default is root.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uid: Option<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gid: Option<u32>,
 }
 
 impl Task {
@@ -283,8 +290,13 @@ impl JobContext {
 
     fn resolve(&self, verb: Verb, task: &Task) -> Result<Vec<ResolvedPath>, Refusal> {
         let tree = self.admin.server.namespace.tree();
-        let paths =
-            task.request.paths.iter().map(|path| resolve(tree.exports(), path)).collect::<Result<Vec<_>, _>>()?;
+        let is_supported = || self.admin.server.plane.read(|state| state.supports(Feature::CommandUsers));
+        if task.uid.or(task.gid).is_some() && self.admin.cluster.is_some() && !is_supported() {
+            return Err(Refusal(StatusCode::CONFLICT, "uid and gid need `forebay upgrade finalize`".into()));
+        }
+        let user = (task.uid.unwrap_or(0), task.gid.unwrap_or(0));
+        let paths = task.request.paths.iter().map(|path| resolve(tree.exports(), path, user));
+        let paths = paths.collect::<Result<Vec<_>, _>>()?;
         if task.pins(verb) && paths.iter().any(|path| path.source.cache().stats().nvme.capacity == 0) {
             let reason = "cannot pin: this node has no NVMe store (start it with --cache DIR), or the store has failed";
             return Err(Refusal(StatusCode::CONFLICT, reason.into()));
@@ -303,6 +315,7 @@ impl JobContext {
         let mut selection = Selection::default();
         (selection.exclusions, selection.own_stripes_only, selection.is_listed) =
             (exclusions, pass.own_stripes_only, pass.is_listed);
+        selection.shared_limits = Some(WarmLimits::new(options.parallel));
         let job = Job { verb, task, paths, pattern, selection, options, lines };
         tokio::spawn(run(job, self.stop.clone(), permit));
         Ok(reader)
@@ -316,11 +329,11 @@ fn glob(text: &str) -> Result<GlobMatcher, Refusal> {
 
 /// Fails with the reason if a path is in no cached export.
 pub(super) fn check_path(exports: &[Arc<Export>], path: &str) -> Result<(), Refusal> {
-    resolve(exports, path).map(drop)
+    resolve(exports, path, (0, 0)).map(drop)
 }
 
 /// Finds the export whose name is the longest prefix of `path`.
-fn resolve(exports: &[Arc<Export>], path: &str) -> Result<ResolvedPath, Refusal> {
+fn resolve(exports: &[Arc<Export>], path: &str, user: (u32, u32)) -> Result<ResolvedPath, Refusal> {
     let relative_to = |export: &Export| {
         let rest = path.strip_prefix(export.name.trim_end_matches('/'))?;
         (rest.is_empty() || rest.starts_with('/')).then(|| rest.to_owned())
@@ -336,14 +349,14 @@ fn resolve(exports: &[Arc<Export>], path: &str) -> Result<ResolvedPath, Refusal>
             format!("{path}: export {} is a local directory ({}), which is not cached", export.name, export.url);
         return Err(Refusal(StatusCode::CONFLICT, reason));
     };
-    Ok(ResolvedPath { source, user: superuser(export), label: path.into(), relative })
+    Ok(ResolvedPath { source, user: squashed(export, user), label: path.into(), relative })
 }
 
-/// Root's credentials after the export's squashing.
-fn superuser(export: &Export) -> Credentials {
-    let root = rpc::AuthSys { stamp: 0, machine_name: Opaque::default(), uid: 0, gid: 0, groups: List::default() };
+/// A user's credentials after the export's squashing.
+fn squashed(export: &Export, (uid, gid): (u32, u32)) -> Credentials {
+    let user = rpc::AuthSys { stamp: 0, machine_name: Opaque::default(), uid, gid, groups: List::default() };
     let address = std::net::Ipv4Addr::LOCALHOST.into();
-    export.credentials(&Caller { address, credential: rpc::Credential::Sys(root), groups: None, shown: None })
+    export.credentials(&Caller { address, credential: rpc::Credential::Sys(user), groups: None, shown: None })
 }
 
 struct Job {
@@ -366,7 +379,7 @@ async fn run(job: Job, stop: CancellationToken, _permit: OwnedSemaphorePermit) {
 }
 
 async fn report(job: &Job) {
-    let (tracker, started) = (progress::Progress::default(), Instant::now());
+    let (tracker, started) = (Arc::<progress::Progress>::default(), Instant::now());
     // One cache serves all exports.
     let evicted = || {
         let stats = job.paths.first().map(|path| path.source.cache().stats()).unwrap_or_default();
@@ -392,18 +405,31 @@ async fn report(job: &Job) {
     let _ = job.lines.send(Line::Report(report)).await;
 }
 
-/// Runs the job on each path in turn and sends that path's totals, stopping if the receiver is gone. Flushes the cache
-/// after a warm, pin or unpin job.
-async fn process_paths(job: &Job, tracker: &progress::Progress) {
-    let began = Instant::now();
-    for path in &job.paths {
-        let before = tracker.now().0;
+/// Runs the job on the paths, and sends each one's totals, stopping if the receiver is gone. Files are processed
+/// concurrently, and directories one at a time. Flushes the cache after a warm, pin or unpin job.
+async fn process_paths(job: &Job, tracker: &Arc<progress::Progress>) {
+    let (began, walk) = (Instant::now(), &Semaphore::new(1));
+    let process = |index: usize| async move {
+        let (path, progress) = (&job.paths[index], tracker.part());
         match target(job, path, began).await {
-            Ok(target) => process_target(job, &target.select(job.selection.clone()), tracker).await,
-            Err(reason) => tracker.fail(path.label.clone(), reason),
+            Ok(target) => {
+                let _turn = if target.top.kind() == FileKind::Directory { walk.acquire().await.ok() } else { None };
+                process_target(job, &target.select(job.selection.clone()), &progress).await;
+            }
+            Err(reason) => progress.fail(path.label.clone(), reason),
         }
-        let totals = tracker.now().0.since(&before);
-        if job.lines.send(Line::Path { path: path.label.clone(), totals }).await.is_err() {
+        Line::Path { path: path.label.clone(), totals: progress.now().0 }
+    };
+    // The rows of one path's files must not mix with another's.
+    let concurrency = match (job.task.request.files, job.selection.own_stripes_only) {
+        (true, _) => 1,
+        // The nodes divide `parallel`, but each resolves all paths.
+        (false, true) => job.options.parallel.max(PARALLEL),
+        (false, false) => job.options.parallel,
+    };
+    let mut lines = futures_util::stream::iter(0..job.paths.len()).map(process).buffered(concurrency);
+    while let Some(line) = lines.next().await {
+        if job.lines.send(line).await.is_err() {
             return;
         }
     }

@@ -81,6 +81,7 @@ async fn handle(
             let orphans = task.request.paths.into_iter().filter(|path| tree.export_at(path).is_none()).collect();
             return pins::release_paths(admin, orphans).await.and(Err(refusal));
         }
+        pins::check_user(admin, &task)?;
         pins::release(admin, &task).await?;
     }
     let mut lines = cluster_jobs::start(queries.clone(), verb, task.clone(), estimate)?;

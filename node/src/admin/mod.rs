@@ -40,6 +40,7 @@ pub mod metrics {
     pub use crate::compat::admin_metrics::*;
 }
 pub mod fanout;
+pub(crate) mod sizing;
 mod token;
 pub(crate) mod upgrade;
 mod waits;
@@ -195,6 +196,7 @@ pub(crate) async fn serve_with(listener: TcpListener, state: AdminState, routes:
         .merge(exports::routes(state))
         .merge(cache_routes::routes(queries.clone()))
         .merge(refresh::routes(queries.clone()))
+        .merge(sizing::routes(queries.clone()))
         .merge(operations)
         .merge(routes)
         .layer(axum::middleware::from_fn(audit::log));

@@ -14,6 +14,7 @@ use super::{
     doctor,
     fanout::{AdminRequest, DOCTOR_INTERVAL_MAX},
     live::Live,
+    sizing::Rates,
     waits::WithWaits,
 };
 
@@ -33,7 +34,13 @@ impl Service<AdminRequest> for AdminHandler {
         let live: Arc<Live> = self.0.upgrade()?;
         let response = match request {
             AdminRequest::Live { into_ms } => {
-                serde_json::to_vec(&WithWaits { rest: live.report(into_ms), waits: live.waits() })
+                let forecast = Some(Rates::of(&live.admin));
+                serde_json::to_vec(&WithWaits {
+                    rest: live.report(into_ms),
+                    waits: live.waits(),
+                    forecast,
+                    sizing: None,
+                })
             }
             AdminRequest::Doctor { interval_ms } => {
                 let interval = Duration::from_millis(interval_ms).min(DOCTOR_INTERVAL_MAX);

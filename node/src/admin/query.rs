@@ -38,6 +38,7 @@ pub(super) enum Query {
         checks_sources: bool,
     },
     Identity,
+    Sizing,
     /// `limit` selects the busiest addresses.
     Clients {
         limit: Option<usize>,

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use forebay_server::slowest::WINDOW_MS;
 use serde::{Deserialize, Serialize};
 
+use super::sizing::{Rates, Sizing};
 use crate::source::network::RemoteSources;
 
 /// The interval between the snapshots of [`RecentWaits`].
@@ -37,13 +38,19 @@ pub(crate) struct ExportWaits {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Waits(pub(crate) BTreeMap<String, ExportWaits>);
 
-/// A JSON object with the additional field `waits`, which earlier releases neither send nor read.
+/// A JSON object with additional fields, which earlier releases neither send nor read.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct WithWaits<T> {
     #[serde(flatten)]
     pub(crate) rest: T,
     #[serde(default)]
     pub(crate) waits: Waits,
+    /// In a node's report.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) forecast: Option<Rates>,
+    /// In the merged view.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) sizing: Option<Sizing>,
 }
 
 impl Waits {
@@ -142,8 +149,13 @@ pub(super) mod tests {
         let old: WithWaits<NodeReport> =
             serde_json::from_slice(&serde_json::to_vec(&NodeReport::default()).unwrap()).unwrap();
         assert_eq!(old.waits, Waits::default());
-        let new =
-            serde_json::to_vec(&WithWaits { rest: NodeReport::default(), waits: waits(&[("open", 1.0)]) }).unwrap();
+        let new = serde_json::to_vec(&WithWaits {
+            rest: NodeReport::default(),
+            waits: waits(&[("open", 1.0)]),
+            forecast: None,
+            sizing: None,
+        })
+        .unwrap();
         assert_eq!(serde_json::from_slice::<NodeReport>(&new).unwrap(), NodeReport::default());
     }
 }

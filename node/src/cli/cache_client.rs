@@ -43,7 +43,7 @@ pub(super) struct Paths {
     /// Files and directories as clients see them: /EXPORT/path/inside.
     #[arg(required_unless_present = "files_from", value_name = "PATH")]
     paths: Vec<String>,
-    /// Read more paths from this file, one on each line; - is standard input.
+    /// Read more paths from this file, one on each line or separated by NUL; - is standard input.
     #[arg(long, value_name = "FILE")]
     files_from: Option<std::path::PathBuf>,
 }
@@ -66,6 +66,12 @@ pub struct Files {
     /// Only files whose path below PATH matches: `*`, `?` and `[…]` within a name, `**` across names.
     #[arg(long = "match", value_name = "GLOB")]
     pattern: Option<String>,
+    /// Read the source as this user [default: root, or nobody if the export squashes root].
+    #[arg(long, value_name = "N", requires = "gid")]
+    uid: Option<u32>,
+    /// The group of that user.
+    #[arg(long, value_name = "N", requires = "uid")]
+    gid: Option<u32>,
     #[command(flatten)]
     pub(super) node: Node,
     /// Print the node's response as JSON lines.
@@ -77,6 +83,11 @@ impl Files {
     /// A request for these paths.
     pub fn request(&self) -> Request {
         Request { paths: self.paths.paths.clone(), r#match: self.pattern.clone(), ..Request::default() }
+    }
+
+    /// Adds the user to a task.
+    pub(super) fn with_user(&self, task: Task) -> Task {
+        Task { uid: self.uid, gid: self.gid, ..task }
     }
 
     pub(super) fn all_paths(&self) -> anyhow::Result<Vec<String>> {
@@ -122,7 +133,8 @@ pub(super) fn run_job(
     let is_interrupted = super::signals::watch(&[tokio::signal::unix::SignalKind::interrupt()])?;
     let mut sum = Report::default();
     for batch in paths.chunks(PATHS_MAX) {
-        let task = Task { request: Request { paths: batch.to_vec(), ..request.clone() }, ..task.clone() };
+        let task =
+            files.with_user(Task { request: Request { paths: batch.to_vec(), ..request.clone() }, ..task.clone() });
         let report = match run_batch((verb, &route), files, (&task, &is_interrupted), &mut row)? {
             Ok(report) => report,
             Err(totals) => {
@@ -148,8 +160,16 @@ pub(super) fn run_job(
 
 fn read_paths(file: &std::path::Path) -> anyhow::Result<Vec<String>> {
     let file = if file == std::path::Path::new("-") { std::path::Path::new("/dev/stdin") } else { file };
-    let text = text::normalize_newlines(text::read_at_most(file, LIST_MIB_MAX).map_err(anyhow::Error::msg)?);
-    Ok(text.lines().filter(|line| !line.trim().is_empty()).map(str::to_owned).collect())
+    Ok(parse_paths(text::read_at_most(file, LIST_MIB_MAX).map_err(anyhow::Error::msg)?))
+}
+
+/// Paths between NULs are taken as they are. Lines are trimmed, and may be comments.
+fn parse_paths(text: String) -> Vec<String> {
+    if text.contains('\0') {
+        return text.split('\0').filter(|path| !path.trim().is_empty()).map(str::to_owned).collect();
+    }
+    let text = text::normalize_newlines(text);
+    text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')).map(str::to_owned).collect()
 }
 
 /// The report, or the totals so far if the command is interrupted.
@@ -314,5 +334,14 @@ pub fn vanished_suffix(totals: &Totals) -> String {
     match totals.vanished {
         0 => String::new(),
         count => format!(", {count} disappeared during the operation"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn list_may_have_comments_spaces_or_nul_separators() {
+        assert_eq!(super::parse_paths("# shot 10\r\n/t/a b \r\n\n  /t/#c\t\n".into()), ["/t/a b", "/t/#c"]);
+        assert_eq!(super::parse_paths("/t/a \0/t/b\nc\0\n".into()), ["/t/a ", "/t/b\nc"]);
     }
 }

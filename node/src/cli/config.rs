@@ -39,7 +39,7 @@ pub fn run(Arguments::Check { offline, settings }: Arguments) -> anyhow::Result<
     super::log("off", LogFormat::Text);
     refuse(&settings.config_file().map(check::file_errors).unwrap_or_default())?;
     let (config, interop) = settings.resolve()?;
-    let mut errors = check::warnings(&config);
+    let mut errors = check::warnings(&config, &interop);
     check::cautions(&config).for_each(|caution| eprintln!("warning: {}", escape(&caution)));
     errors.extend(config.tls.as_ref().and_then(|tls| encryption::read(tls).err()).map(|error| format!("{error:#}")));
     for (key, value) in check::settings(&config, &interop) {

@@ -5,11 +5,12 @@ use std::net::SocketAddr;
 use anyhow::Context as _;
 use forebay_telemetry::text::escape;
 
-use super::node::check_status;
+use super::node::{check_status, fetch};
 use crate::{
     admin::doctor::{
         Activity, ClusterDiagnosis, Diagnosis, Finding, INTERVAL, NodeActivity, NodeFinding, Severity, diagnose::bytes,
     },
+    admin::sizing::{Size, Sizing},
     config::DEFAULT_ADMIN,
 };
 
@@ -70,7 +71,9 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     if arguments.json {
         println!("{text}");
     } else {
-        print!("{rendered}");
+        // A node of an earlier release does not have the route.
+        let sizing = fetch(admin, "/v1/sizing", TIMEOUT_SECONDS).ok().and_then(|text| serde_json::from_str(&text).ok());
+        print!("{rendered}{}", sizing.as_ref().map(render_sizing).unwrap_or_default());
     }
     require_no_critical(findings.iter())
 }
@@ -96,6 +99,16 @@ fn render(diagnosis: &Diagnosis) -> String {
         (true, false) => text += "No bottleneck found: the node keeps up with its clients.\n",
     }
     text
+}
+
+fn render_sizing(sizing: &Sizing) -> String {
+    let row = |size: &Size| {
+        let today = if size.factor == 1.0 { " (today)" } else { "" };
+        format!("{:>12} {:>4.0} %{today}\n", bytes(size.bytes as f64), size.hit_ratio * 100.0)
+    };
+    let (working_set, rows) =
+        (bytes(sizing.working_set_bytes as f64), sizing.sizes.iter().map(row).collect::<String>());
+    format!("\nThe working set is about {working_set}. Predicted hit ratio by the size of all NVMe stores:\n{rows}")
 }
 
 fn render_all(diagnosis: &ClusterDiagnosis) -> String {

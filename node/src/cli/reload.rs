@@ -27,7 +27,7 @@ pub(super) fn reload(
     {
         return reject(&error);
     }
-    check::warnings(&config)
+    check::warnings(&config, &interop)
         .into_iter()
         .chain(check::cautions(&config))
         .for_each(|warning| tracing::warn!("{warning}"));

@@ -136,10 +136,11 @@ pub struct Arguments {
     /// Memory for cached data and metadata, such as 8GiB [default: a quarter of the machine's memory].
     #[arg(long, value_name = "SIZE")]
     ram_cache: Option<String>,
-    /// Directory or block device for the NVMe store, which survives restarts [default: cache in RAM only].
+    /// Directory or block device for the NVMe store, which survives restarts. May be repeated [default: cache in RAM
+    /// only].
     #[arg(long, value_name = "DIR|DEVICE")]
-    cache: Option<PathBuf>,
-    /// Size of the NVMe store [default: its existing size, else 90 % of the free space or the whole device].
+    cache: Vec<PathBuf>,
+    /// Size of each NVMe store [default: its existing size, else 90 % of the free space or the whole device].
     #[arg(long, value_name = "SIZE")]
     cache_size: Option<String>,
     #[command(flatten)]
@@ -235,7 +236,7 @@ impl Arguments {
     pub(super) fn resolve(&self) -> Result<(Config, Interop), ConfigError> {
         let file = self.config_file().map(FileConfig::read).transpose()?.unwrap_or_default();
         let interop = self.config_file().map(InteropFlags::read).transpose()?.unwrap_or_default();
-        let interop = self.interop.clone().resolve(interop)?;
+        let interop = self.interop.clone().with_cache(self.cache.clone()).resolve(interop)?;
         let config = Config::resolve(file, overrides(self.clone()))?;
         interop.check(config.listen.ip(), config.cluster.is_some())?;
         Ok((config, interop))
@@ -247,7 +248,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     super::log("info", arguments.log_format);
     panics::log_and_count();
     let (config, interop) = arguments.resolve()?;
-    check::warnings(&config)
+    check::warnings(&config, &interop)
         .into_iter()
         .chain(check::cautions(&config))
         .for_each(|warning| tracing::warn!("{warning}"));
@@ -294,7 +295,7 @@ fn overrides(arguments: Arguments) -> Overrides {
         nfs3: arguments.nfs3,
         delegations: arguments.delegations,
         ram_cache: arguments.ram_cache,
-        cache: arguments.cache,
+        cache: arguments.cache.into_iter().next(),
         cache_size: arguments.cache_size,
         exports: arguments.export,
         cluster: ClusterFlags {

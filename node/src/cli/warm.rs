@@ -55,7 +55,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
         task.request.paths = files.all_paths()?;
         let remedy = "name their directories, or start several jobs";
         anyhow::ensure!(task.request.paths.len() <= PATHS_MAX, "a job takes at most {PATHS_MAX} paths; {remedy}");
-        println!("{}", files.node.post("/v1/jobs/add", &JobRequest { name, request: task })?);
+        println!("{}", files.node.post("/v1/jobs/add", &JobRequest { name, request: files.with_user(task) })?);
         return Ok(());
     }
     let report = run_job((Verb::Warm, arguments.scope), files, &task, print_row)?;

@@ -90,10 +90,10 @@ pub(crate) fn cautions(config: &Config) -> impl Iterator<Item = String> {
 }
 
 /// What a node starts with, although it is probably a mistake.
-pub(crate) fn warnings(config: &Config) -> Vec<String> {
+pub(crate) fn warnings(config: &Config, interop: &Interop) -> Vec<String> {
     let mut found: Vec<_> = config.exports.iter().flat_map(spelling::ambiguities).collect();
 
-    if let Some(store) = config.cache.store.as_deref().filter(|store| !store.exists()) {
+    for store in config.cache.store.iter().chain(&interop.further_stores).filter(|store| !store.exists()) {
         if is_device_path(store) {
             found.push(format!("cache: no such block device: {}; `lsblk` lists the devices", store.display()));
         } else if store.parent().is_some_and(|parent| !parent.as_os_str().is_empty() && !parent.exists()) {
@@ -130,7 +130,10 @@ pub(crate) fn settings(config: &Config, interop: &Interop) -> Vec<(&'static str,
         ("client_operations_limit", or_none(interop.client_limits.operations.map(|limit| limit.to_string()))),
         ("client_bytes_limit", or_none(interop.client_limits.bytes.map(|limit| show_size(limit.get())))),
         ("ram_cache", show_size(config.cache.ram)),
-        ("cache", path(config.cache.store.as_deref())),
+        (
+            "cache",
+            interop.further_stores.iter().map(|it| path(Some(it))).fold(path(config.cache.store.as_deref()), join),
+        ),
         ("cache_size", config.cache.store_bytes.map_or_else(|| "automatic".into(), show_size)),
         ("tls", tls.map_or("off", |tls| if tls.is_required { "required" } else { "offered" }).into()),
         ("tls_certificate", path(tls.map(|tls| &*tls.certificate))),

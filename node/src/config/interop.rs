@@ -46,6 +46,10 @@ pub(crate) struct InteropFlags {
     #[arg(long, value_name = "NETWORK,…")]
     #[serde(default, deserialize_with = "super::lenient::list")]
     trusted_proxies: Vec<String>,
+    /// All values of `cache`, of which [`Config`](super::Config) has the first.
+    #[arg(skip)]
+    #[serde(default, deserialize_with = "super::lenient::list")]
+    cache: Vec<PathBuf>,
 }
 
 /// When a node closes connections to spread load.
@@ -69,6 +73,8 @@ pub(crate) struct Interop {
     pub rebalance: Rebalance,
     pub floating_addresses: BTreeSet<IpAddr>,
     pub trusted_proxies: Vec<ipnet::IpNet>,
+    /// The directories or devices of the NVMe stores after the first.
+    pub further_stores: Vec<PathBuf>,
 }
 
 impl Interop {
@@ -87,6 +93,10 @@ impl Interop {
 }
 
 impl InteropFlags {
+    pub(crate) fn with_cache(self, cache: Vec<PathBuf>) -> Self {
+        Self { cache, ..self }
+    }
+
     /// Merges these flags over the file and the defaults.
     pub(crate) fn resolve(self, file: Self) -> Result<Interop, ConfigError> {
         let invalid =
@@ -122,7 +132,12 @@ impl InteropFlags {
                 Some(bytes.ok_or_else(|| invalid("client_bytes_limit", &text, "a size, such as 200MiB"))?);
         }
         let list = |flags: Vec<String>, file: Vec<String>| if flags.is_empty() { file } else { flags }.join(",");
+        let stores = if self.cache.is_empty() { file.cache } else { self.cache };
+        if let Some((_, path)) = stores.iter().enumerate().find(|(at, path)| stores[..*at].contains(path)) {
+            return Err(ConfigError(format!("cache: {} is given twice", path.display())));
+        }
         Ok(Interop {
+            further_stores: stores.into_iter().skip(1).collect(),
             floating_addresses: addresses::pool(&list(self.floating_addresses, file.floating_addresses))
                 .map_err(|error| ConfigError(format!("floating_addresses: {error}")))?,
             trusted_proxies: addresses::networks(&list(self.trusted_proxies, file.trusted_proxies))
@@ -146,7 +161,9 @@ mod tests {
         let resolve = |text: &str| InteropFlags::default().resolve(toml::from_str(text).expect("valid TOML"));
         assert_eq!(resolve(""), Ok(Interop::default()));
         assert_eq!(resolve("rebalance = 'on'").map(|it| it.rebalance), Ok(Rebalance::On));
+        assert_eq!(resolve("cache = ['/a', '/b']").map(|it| it.further_stores), Ok(vec!["/b".into()]));
         for (text, named) in [
+            ("cache = ['/a', '/b', '/a/']", "cache: /a/ is given twice"),
             ("rebalance = 'yes'", "rebalance"),
             ("floating_addresses = ['10.0.0.1', '10.0.0.0/8']", "floating_addresses"),
             ("trusted_proxies = 'proxy'", "trusted_proxies"),

@@ -27,7 +27,7 @@ pub(super) fn seconds<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Opti
 }
 
 /// A list of strings, or one string.
-pub(super) fn list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
+pub(super) fn list<'de, D: Deserializer<'de>, T: From<String>>(deserializer: D) -> Result<Vec<T>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged, expecting = "expected a list of strings, such as [\"ro\", \"10.0.0.0/8\"]")]
     enum List {
@@ -35,7 +35,12 @@ pub(super) fn list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Str
         Many(Vec<String>),
     }
     Ok(match List::deserialize(deserializer)? {
-        List::One(text) => vec![text],
-        List::Many(all) => all,
+        List::One(text) => vec![text.into()],
+        List::Many(all) => all.into_iter().map(T::from).collect(),
     })
+}
+
+/// The first element of a [`list`].
+pub(super) fn first<'de, D: Deserializer<'de>, T: From<String>>(deserializer: D) -> Result<Option<T>, D::Error> {
+    Ok(list(deserializer)?.into_iter().next())
 }

@@ -131,7 +131,8 @@ pub struct FileConfig {
     /// A size.
     #[serde(default, deserialize_with = "lenient::text")]
     pub ram_cache: Option<String>,
-    /// A directory or a block device.
+    /// A directory or a block device; the first, if the file has a list.
+    #[serde(default, deserialize_with = "lenient::first")]
     pub cache: Option<PathBuf>,
     #[serde(default, deserialize_with = "lenient::text")]
     pub cache_size: Option<String>,

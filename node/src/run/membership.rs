@@ -12,18 +12,19 @@ use forebay_recovery::Recovery;
 
 use crate::{
     admin,
-    config::{Config, ExportConfig},
+    config::{Config, ExportConfig, Interop},
     fleet::Fleet,
 };
 
 /// Becomes a member of the cluster, before anything is served.
 pub(super) async fn join(
     cluster: ClusterConfig,
-    config: &Config,
+    (config, interop): (&Config, &Interop),
     fleet: Option<&Fleet>,
     recovery: &Arc<Recovery>,
 ) -> anyhow::Result<Arc<Cluster>> {
-    let cache_bytes = config.cache.store_bytes.unwrap_or(config.cache.ram).max(config.cache.ram);
+    let devices = 1 + interop.further_stores.len() as u64;
+    let cache_bytes = config.cache.store_bytes.unwrap_or(0).saturating_mul(devices).max(config.cache.ram);
     let seeds = cluster.group.and_then(|port| Some(fleet?.seeds(port)));
     let seeds = Some(recovery.guard(seeds.unwrap_or_else(|| Arc::new(cluster.seeds.clone()))));
     let options = NodeOptions { data_dir: config.data_dir.clone(), nfs: config.listen, cache_bytes, seeds, cluster };

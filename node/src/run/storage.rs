@@ -29,7 +29,8 @@ pub(super) async fn open(
         coherence: Coherence::begin(cluster),
         chunks: cluster.peers.clone(),
     });
-    let network = Arc::new(RemoteSources::open(&config.exports, &config.cache, identity, services.as_ref()).await?);
+    let cache = (&config.cache, &interop.further_stores[..]);
+    let network = Arc::new(RemoteSources::open_on(&config.exports, cache, identity, services.as_ref()).await?);
     configure_tls(&network, config, interop)?;
     network.set_id_map(Arc::new(IdMap::new(interop.id_domain.clone())));
     if let Some(cluster) = cluster {

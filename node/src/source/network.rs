@@ -6,6 +6,7 @@
 use std::time::Instant;
 use std::{
     collections::{BTreeSet, HashMap},
+    path::PathBuf,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -50,9 +51,8 @@ use crate::config::{CacheConfig, ExportConfig, NetworkOptions, Server, SourceCon
 #[doc(hidden)]
 pub use crate::compat::network::*;
 
-/// Bounds of the default size of an export's metadata cache.
+/// The least default size of an export's metadata cache.
 const METADATA_MIN: u64 = 4 << 20;
-const METADATA_MAX: u64 = 256 << 20;
 /// Minimum size of the NVMe store's write queue, in bytes.
 const QUEUE_MIN: u64 = 8 << 20;
 /// A new source that has not answered yet is no problem for this long.
@@ -148,13 +148,11 @@ pub struct RemoteSources {
     connections: Arc<Connections>,
     /// The metadata store, in a cluster. Its version decides whether exports share sessions.
     metadata: OnceLock<MetadataStore>,
-    /// The metadata memory of all derived exports together, and the current limit for each.
+    /// The metadata memory of all exports without `metadata=` together, and the current limit for each.
     pool: (u64, AtomicU64),
     cluster: Option<ClusterServices>,
     cache: Option<Arc<Cache>>,
     store_error: Option<String>,
-    /// The default size of an export's metadata cache.
-    metadata_share: u64,
     chunks: OnceLock<Arc<ChunkService>>,
     files: Arc<FileHorizons>,
     sources: RwLock<Vec<Arc<NetworkSource>>>,
@@ -175,17 +173,27 @@ impl RemoteSources {
         identity: &Identity,
         cluster: Option<&ClusterServices>,
     ) -> Result<Self, OpenError> {
+        Self::open_on(exports, (config, &[]), identity, cluster).await
+    }
+
+    /// As [`RemoteSources::open`], with further directories or devices for NVMe stores.
+    pub(crate) async fn open_on(
+        exports: &[ExportConfig],
+        (config, further): (&CacheConfig, &[PathBuf]),
+        identity: &Identity,
+        cluster: Option<&ClusterServices>,
+    ) -> Result<Self, OpenError> {
         let remote: Vec<&ExportConfig> =
             exports.iter().filter(|export| !matches!(export.source, SourceConfig::Local(_))).collect();
-        // The metadata caches count against the configured RAM, but at least half of it stays for data. An export that
-        // is added later gets the same share on top, which is small next to the data cache.
-        let share = (config.ram / 8 / remote.len().max(1) as u64).clamp(METADATA_MIN, METADATA_MAX);
-        let pool = (share * remote.iter().filter(|export| export.is_rule()).count().max(1) as u64).max(METADATA_MIN);
+        // The metadata caches count against the configured RAM, but at least half of it stays for data.
+        let pooled = remote.iter().filter(|export| export.network.metadata.is_none()).count() as u64;
+        let pool = (config.ram / 8).max(METADATA_MIN * pooled.max(1));
         let (mut cache, mut store_error) = (None, None);
         if !remote.is_empty() || cluster.is_some() {
-            let for_metadata: u64 = remote.iter().map(|export| export.network.metadata.unwrap_or(share)).sum();
+            let for_metadata: u64 = remote.iter().filter_map(|export| export.network.metadata).sum();
+            let for_metadata = for_metadata + if pooled > 0 || remote.is_empty() { pool } else { 0 };
             let ram = config.ram.saturating_sub(for_metadata).max(config.ram / 2);
-            let (opened, error) = open_cache(&remote, &CacheConfig { ram, ..config.clone() }).await?;
+            let (opened, error) = open_cache(&remote, &CacheConfig { ram, ..config.clone() }, further).await?;
             (cache, store_error) = (Some(opened), error);
         }
         Ok(Self {
@@ -195,7 +203,6 @@ impl RemoteSources {
             cluster: cluster.cloned(),
             cache,
             store_error,
-            metadata_share: share,
             chunks: OnceLock::new(),
             files: Arc::default(),
             sources: RwLock::default(),
@@ -354,21 +361,21 @@ impl RemoteSources {
     }
 
     fn cached_options(&self, options: &NetworkOptions, is_derived: bool) -> CachedOptions {
-        let share = if is_derived { self.pool.1.load(Ordering::Relaxed) } else { self.metadata_share };
+        let share = self.pool.1.load(Ordering::Relaxed).max(if is_derived { 0 } else { METADATA_MIN });
         CachedOptions { metadata_bytes: options.metadata.unwrap_or(share), ..options.cached }
     }
 
-    /// Adjusts the metadata limit of derived exports to their use.
+    /// Adjusts the metadata limit of the exports without `metadata=` to their use.
     pub(crate) fn rebalance_metadata(&self) {
         let mut pooled = self.sources();
-        pooled.retain(|source| source.is_derived && source.options.lock().metadata.is_none());
+        pooled.retain(|source| source.options.lock().metadata.is_none());
         let limit =
             metadata_pool::limit(pooled.iter().map(|source| source.cached.metadata_in_use()).collect(), self.pool.0);
         let current = self.pool.1.load(Ordering::Relaxed);
         if limit.abs_diff(current) > current / 8 {
             self.pool.1.store(limit, Ordering::Relaxed);
             for source in pooled {
-                source.cached.reconfigure(self.cached_options(&source.options.lock(), true));
+                source.cached.reconfigure(self.cached_options(&source.options.lock(), source.is_derived));
             }
         }
     }
@@ -537,32 +544,39 @@ impl fencing::Sources for RemoteSources {
     }
 }
 
-/// Also returns why the NVMe store is not in use, if it could not be opened.
+/// Also returns why NVMe stores are not in use, if any could not be opened.
 async fn open_cache(
     exports: &[&ExportConfig],
     config: &CacheConfig,
+    further: &[PathBuf],
 ) -> Result<(Arc<Cache>, Option<String>), OpenError> {
     let quotas: HashMap<u64, u64> =
         exports.iter().filter_map(|export| Some((export_number(&export.name), export.network.quota?))).collect();
-    let store = config.store.clone().map(|path| StoreOptions { bytes: config.store_bytes, ..StoreOptions::at(path) });
-    // The write queue and the data in flight from sources also count against the configured RAM.
+    let at = |path| StoreOptions { bytes: config.store_bytes, ..StoreOptions::at(path) };
+    let stores: Vec<_> = config.store.iter().chain(further).map(at).collect();
+    // The write queue and the prefetched data that is in flight or unread also count against the configured RAM.
     let queue_bytes = (config.ram / 32).clamp(QUEUE_MIN, QUEUE_BYTES);
     let ram = config.ram.saturating_sub(queue_bytes + config.ram / 10);
-    let options = CacheOptions { store, quotas, queue_bytes, ..CacheOptions::ram(ram) };
+    let options = CacheOptions { quotas, queue_bytes, ..CacheOptions::ram(ram) };
     // Loading a large store takes a while.
     let opening = tokio::task::spawn_blocking(move || {
-        if let Some(store) = options.store.as_ref().filter(|store| !crate::config::is_device_path(&store.path)) {
+        for store in stores.iter().filter(|store| !crate::config::is_device_path(&store.path)) {
             // Create only the last component: a missing parent indicates a disk that is not mounted.
             let _ = std::fs::create_dir(&store.path);
         }
-        match Cache::open(options.clone()) {
-            Err(error @ (OpenError::Missing { .. } | OpenError::NoSpace { .. } | OpenError::Io { .. })) => {
-                tracing::error!(%error, "cannot open the NVMe store; caching in RAM only until restart");
-                metrics::gauge!("forebay_cache_store_degraded").set(1.0);
-                Ok((Cache::open(CacheOptions { store: None, ..options })?, Some(error.to_string())))
+        let (cache, errors) = Cache::open_devices(&options, &stores);
+        let mut reasons = Vec::new();
+        for error in errors {
+            if !matches!(error, OpenError::Missing { .. } | OpenError::NoSpace { .. } | OpenError::Io { .. }) {
+                return Err(error);
             }
-            opened => Ok((opened?, None)),
+            match cache.stats().nvme.capacity {
+                0 => tracing::error!(%error, "cannot open the NVMe store; caching in RAM only until restart"),
+                _ => tracing::error!(%error, "cannot open an NVMe store; using the others until restart"),
+            }
+            reasons.push(error.to_string());
         }
+        Ok((cache, (!reasons.is_empty()).then(|| reasons.join("; "))))
     });
     opening.await.expect("opening a cache does not panic")
 }

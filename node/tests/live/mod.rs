@@ -2,6 +2,7 @@
 
 mod browser;
 mod cluster;
+mod disks;
 mod jobs;
 mod load;
 mod operations;

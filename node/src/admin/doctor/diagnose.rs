@@ -224,8 +224,8 @@ fn check_store(old: &CacheSample, new: &CacheSample, seconds: f64, findings: &mu
             "{waiting:.1} chunks on average are waiting for the NVMe store; {} are queued for writing",
             bytes(new.queued_bytes as f64)
         );
-        let advice = "The disk writes more slowly than the source delivers. Use a faster disk, or stripe several (md \
-            RAID 0). This slows warming, but not clients' reads.";
+        let advice = "The disk writes more slowly than the source delivers. Use a faster disk, or repeat --cache for \
+            several. This slows warming, but not clients' reads.";
         add_finding(findings, Severity::Warning, "nvme-writes", why, advice);
     }
 }

@@ -77,6 +77,22 @@ fn subtract(pin: &mut Task, unpinned: &Task, exports: &[&str]) {
     }
 }
 
+/// Refuses to release a pin that has a user unless `task` has one too. Its files might stay pinned but unlisted.
+pub(in crate::admin) fn check_user(admin: &AdminState, task: &Task) -> Result<(), Refusal> {
+    let overlaps = |path: &String| {
+        task.request.paths.iter().map(|top| normalize(top)).any(|top| is_within(path, &top) || is_within(&top, path))
+    };
+    let pins = Job::all(admin).into_iter().filter(|job| job.status.is_pin).map(|job| job.request);
+    let mut users = pins.filter(|pin| pin.request.paths.iter().any(overlaps)).filter_map(|pin| pin.uid.zip(pin.gid));
+    match users.next().filter(|_| task.uid.is_none()) {
+        Some((uid, gid)) => Err(Refusal(
+            axum::http::StatusCode::CONFLICT,
+            format!("these paths were pinned as another user; repeat the command with --uid {uid} --gid {gid}"),
+        )),
+        None => Ok(()),
+    }
+}
+
 /// Takes the files that `task` selects out of all pins, so that no later run pins them again.
 pub(in crate::admin) async fn release(admin: &AdminState, task: &Task) -> Result<(), Refusal> {
     super::catch_up(admin).await;

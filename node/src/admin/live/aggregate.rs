@@ -179,7 +179,7 @@ fn problems_of(nodes: &[NodeRow], sources: &[SourceView]) -> Vec<NodeFinding> {
             started.push(row.node);
         }
         if now.store_failed {
-            let why = format!("the NVMe store of node {} has failed; it caches in RAM only", row.node);
+            let why = format!("an NVMe store of node {} has failed; it caches in RAM and on any other disks", row.node);
             add_finding(Some(row.node), Severity::Critical, "nvme-degraded", why);
         }
         if now.state == "cut off" {

@@ -45,6 +45,7 @@ use super::{
     nodes::Identity,
     problems,
     query::{Queries, Query},
+    sizing::Rates,
     waits::{RecentWaits, Waits, WithWaits},
 };
 
@@ -172,9 +173,10 @@ impl Live {
             }
             None => Responses::new(),
         };
-        let mut waits = self.waits();
+        let (mut waits, mut rates) = (self.waits(), Rates::of(&self.admin));
         let mut split = |report: WithWaits<NodeReport>| {
             waits.add(report.waits);
+            rates = rates.plus(report.forecast.unwrap_or_default());
             report.rest
         };
         let mut by_node: Responses<NodeReport> =
@@ -192,7 +194,7 @@ impl Live {
             }
         }
         view.takes_token = self.admin.access.takes_token();
-        WithWaits { rest: view, waits }
+        WithWaits { rest: view, waits, forecast: None, sizing: rates.sizing() }
     }
 
     /// Each node's share of the ring, cached per ring epoch.

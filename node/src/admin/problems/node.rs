@@ -22,9 +22,15 @@ pub(super) fn add(admin: &AdminState, findings: &mut Vec<Finding>) {
             If they are lost for good, run `forebay recover`.";
         add_finding(findings, Severity::Critical, NO_QUORUM, why, advice);
     }
-    let has_failed = admin.network.cache().is_some_and(|cache| cache.stats().degraded);
+    let stats = admin.network.cache().map(|cache| cache.stats()).unwrap_or_default();
+    let has_failed = stats.degraded;
     if let Some(cause) = admin.network.store_error().or(has_failed.then_some("its device has failed or hangs")) {
-        let why = format!("the NVMe store is not in use, so the node caches in RAM only: {cause}");
+        let why = match stats.nvme.capacity {
+            0 => format!("the NVMe store is not in use, so the node caches in RAM only: {cause}"),
+            _ => format!(
+                "an NVMe store is not in use, so the node caches its share in RAM only or on other disks: {cause}"
+            ),
+        };
         let advice = "Check --cache and the kernel log, and repair or replace the disk. A store that was unusable at the start needs a restart.";
         add_finding(findings, Severity::Critical, "nvme-degraded", why, advice);
     }

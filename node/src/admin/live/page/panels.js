@@ -191,6 +191,15 @@ function prefetchTable({ waits = {} }) {
   table("prefetch-rows", heads, Object.entries(waits).map(row), "No export is cached.");
 }
 
+function sizingTable({ sizing }) {
+  const row = ({ factor, bytes: capacity, hit_ratio }) => [
+    {},
+    [factor === 1 ? "Today" : `× ${factor}`, size(capacity), `${number(Math.round((100 * capacity) / sizing.working_set_bytes))} % of ${size(sizing.working_set_bytes)}`, bar([["nvme", hit_ratio]], 1), percent(hit_ratio)],
+  ];
+  const heads = [["NVMe", ""], ["Size", "n"], ["Of the working set", "n"], ["From the cache", "share spare"], ["Hits", "n"]];
+  table("sizing-rows", heads, (sizing?.sizes ?? []).map(row), "No prediction until clients have read a sixteenth of the NVMe stores' size.");
+}
+
 function slowTable({ slowest }) {
   const row = (slow) => [
     {},
@@ -222,6 +231,6 @@ function eventTable({ events }) {
 
 function draw(whole, pointed) {
   $("main").classList.toggle("alone", !whole.cluster);
-  for (const panel of [heading, figures, map, nodeTable, clientTable, busiestTables, exportTable, sourceTable, waitTable, prefetchTable, slowTable, eventTable]) panel(whole);
+  for (const panel of [heading, figures, map, nodeTable, clientTable, busiestTables, exportTable, sourceTable, waitTable, prefetchTable, sizingTable, slowTable, eventTable]) panel(whole);
   reading(whole, pointed);
 }
