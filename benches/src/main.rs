@@ -12,6 +12,7 @@ mod echo;
 mod encrypted;
 mod engine;
 mod exports;
+mod full;
 mod handles;
 mod idle;
 mod load;
@@ -64,6 +65,7 @@ fn main() -> Result<()> {
         Command::SlowSource { seconds, readers } => slow_source::run(Duration::try_from_secs_f64(seconds)?, readers),
         Command::Distance(options) => distance::run(&options),
         Command::Farm(options) => distance::farm::run(&options),
+        Command::Full(options) => full::run(&options),
         Command::Handles { files } => handles::run(files),
         Command::Exports { count } => exports::run(count.into()),
         Command::Idle { clients } => idle::run(clients),

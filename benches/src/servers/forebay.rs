@@ -47,10 +47,23 @@ fn cached_export(source: SocketAddr, options: &str) -> String {
     format!("{EXPORT}={scheme}://{source}{EXPORT},rw,no_root_squash{options}")
 }
 
-pub fn start_cache(setup: &CacheSetup, dir: &Path, listen: SocketAddr, admin: SocketAddr) -> Result<ChildGuard> {
+/// Gives a node a store in its own directory, if it has a size.
+fn add_store(command: &mut Command, dir: &Path, bytes: Option<u64>) {
+    if let Some(bytes) = bytes {
+        command.arg("--cache").arg(dir.join("store")).arg(format!("--cache-size={bytes}"));
+    }
+}
+
+pub fn start_cache(
+    (setup, store_bytes): (&CacheSetup, Option<u64>),
+    dir: &Path,
+    listen: SocketAddr,
+    admin: SocketAddr,
+) -> Result<ChildGuard> {
     let mut command = serve(dir, listen, admin)?;
     command.arg("--export").arg(cached_export(setup.source, setup.options));
     command.args(["--ram-cache", setup.ram]);
+    add_store(&mut command, dir, store_bytes);
     if let Some(store) = &setup.store {
         command.arg("--cache").arg(store).args(["--cache-size", "4GiB"]);
     }
@@ -66,6 +79,8 @@ pub struct ClusterSetup {
     pub encrypt: bool,
     /// The backup directory, or `None` for no backups.
     pub backup_dir: Option<PathBuf>,
+    /// The size of each node's NVMe store, if it has one.
+    pub store_bytes: Option<u64>,
     /// Extra export options, each preceded by a comma.
     pub options: &'static str,
 }
@@ -73,7 +88,7 @@ pub struct ClusterSetup {
 impl ClusterSetup {
     /// Returns the default configuration.
     pub fn new(source: SocketAddr) -> Self {
-        Self { source, encrypt: true, backup_dir: None, options: "" }
+        Self { source, encrypt: true, backup_dir: None, store_bytes: None, options: "" }
     }
 }
 
@@ -97,6 +112,7 @@ pub fn start_node(node: &ClusterNode, dir: &Path, listen: SocketAddr, admin: Soc
     let mut command = serve(dir, listen, admin)?;
     command.arg("--export").arg(cached_export(node.setup.source, node.setup.options));
     command.args(["--ram-cache", &node.ram.to_string()]);
+    add_store(&mut command, dir, node.setup.store_bytes);
     command.member(node.control, node.peer, &node.seeds, Some(node.seeds.len()));
     command.args(["--cluster=bench", "--token-file"]).arg(token);
     command.args(["--encrypt-chunks", &node.setup.encrypt.to_string()]);

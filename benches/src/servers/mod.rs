@@ -52,7 +52,7 @@ pub struct Server {
 #[derive(Debug)]
 enum ServerConfig {
     Forebay { tree: std::path::PathBuf, admin: SocketAddr, options: Vec<String> },
-    Cache { setup: CacheSetup, admin: SocketAddr },
+    Cache { setup: CacheSetup, store_bytes: Option<u64>, admin: SocketAddr },
     Node { node: ClusterNode, admin: SocketAddr },
     Ganesha(GaneshaSetup),
     Nfsd(std::path::PathBuf),
@@ -62,7 +62,9 @@ impl ServerConfig {
     fn start(&self, dir: &Path, listen: SocketAddr) -> Result<ChildGuard> {
         match self {
             Self::Forebay { tree, admin, options } => forebay::start(tree, dir, listen, *admin, options),
-            Self::Cache { setup, admin } => forebay::start_cache(setup, dir, listen, *admin),
+            Self::Cache { setup, store_bytes, admin } => {
+                forebay::start_cache((setup, *store_bytes), dir, listen, *admin)
+            }
             Self::Node { node, admin } => forebay::start_node(node, dir, listen, *admin),
             Self::Ganesha(setup) => ganesha::start(setup, dir, listen),
             Self::Nfsd(tree) => nfsd::start(tree, dir, listen),
@@ -110,7 +112,13 @@ impl Server {
     /// # Errors
     /// As [`Server::forebay`].
     pub fn cache(setup: &CacheSetup) -> Result<Self> {
-        Self::start(ServerConfig::Cache { setup: setup.clone(), admin: free_address()? })?.wait_until_ready()
+        Self::cache_with_store(setup, None)
+    }
+
+    /// Like [`Server::cache`], with a new store of this size.
+    pub(crate) fn cache_with_store(setup: &CacheSetup, store_bytes: Option<u64>) -> Result<Self> {
+        Self::start(ServerConfig::Cache { setup: setup.clone(), store_bytes, admin: free_address()? })?
+            .wait_until_ready()
     }
 
     /// Starts NFS-Ganesha.
