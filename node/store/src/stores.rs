@@ -28,8 +28,8 @@ use crate::{
 };
 
 /// Opening waits this long for the recovery of stores of at least this size, which then continues in the background.
-/// A smaller store recovers in about that time.
-const RECOVERY_WAIT: Duration = Duration::from_secs(2);
+/// A smaller store recovers within a second or two.
+const RECOVERY_WAIT: Duration = Duration::from_millis(500);
 const BACKGROUND_MIN: u64 = 64 << 30;
 
 /// A store that is recovering, running or failed.
