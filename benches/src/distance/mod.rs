@@ -60,6 +60,9 @@ pub struct Options {
     /// Give a single node a disk cache, and kill and restart it before each warm pass.
     #[arg(long)]
     restart: bool,
+    /// Give each node a disk cache, and fill it and the RAM with other data first.
+    #[arg(long, conflicts_with = "restart")]
+    full: bool,
     /// Mount Forebay with NFSv3.
     #[arg(long)]
     nfs3_client: bool,

@@ -1,6 +1,11 @@
 //! The source, the emulated link to it, and the cache between the link and the client.
 
-use std::{net::Ipv4Addr, path::Path, process::Command, time::Duration};
+use std::{
+    net::Ipv4Addr,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
@@ -15,10 +20,12 @@ use serde::Serialize;
 
 use super::{ATTRIBUTE_TIMEOUT, Options, profile::Profile};
 use crate::{
+    load,
     process::Scratch,
     report::Hue,
     servers::{CacheSetup, ClusterSetup, EXPORT, Fsal, GaneshaSetup, Server},
     traffic::CountingLink,
+    workloads::Kind,
 };
 
 /// Each pass is a new client.
@@ -30,6 +37,8 @@ pub(super) enum Pass {
     OtherUser,
 }
 
+/// The size of each store with `--full`.
+const FULL_STORE_BYTES: u64 = 2 << 30;
 /// How knfsd mounts the source.
 pub(super) const KNFSD_OPTIONS: &str = "noatime,nocto,async,hard,fsc,actimeo=600,nconnect=16";
 /// The MOUNT port of the source and of knfsd.
@@ -120,6 +129,7 @@ impl Cache<'_> {
 pub(super) struct Lab {
     pub(super) link: CountingLink,
     _source: Server,
+    tree: PathBuf,
     pub(super) net: Net,
 }
 
@@ -138,12 +148,19 @@ impl Lab {
         lab::run(Command::new("nft").arg(rule)).context("apt-get install nftables")?;
         let setup = GaneshaSetup { fsal: Fsal::Vfs(tree.into()), has_grace: false, mount_port: Some(MOUNT_PORT) };
         let source = Server::ganesha(&setup)?;
-        Ok(Self { link: CountingLink::to(&[source.address])?, _source: source, net })
+        Ok(Self { link: CountingLink::to(&[source.address])?, _source: source, tree: tree.into(), net })
     }
 
     /// A mount of the source through this loopback port.
     pub(super) fn direct_mount(&self, port: u16) -> Mount {
         Mount { server: self.net.server_address(), port, export: EXPORT, version: "4.2", mount_port: MOUNT_PORT }
+    }
+
+    /// Reads a sparse file that exceeds the nodes' stores by half.
+    fn fill(&self, nodes: &[Server]) -> Result<()> {
+        std::fs::File::create(self.tree.join("filler"))?.set_len(nodes.len() as u64 * FULL_STORE_BYTES * 3 / 2)?;
+        let plan = load::Plan::new(nodes[0].address, format!("{EXPORT}/filler"), Kind::SequentialRead, Duration::ZERO);
+        load::once(&load::Plan { verify: false, ..plan }).map(drop)
     }
 
     pub(super) fn start(&self, route: Route, options: &Options) -> Result<Cache<'_>> {
@@ -175,10 +192,20 @@ impl Lab {
         let export: &str = export.leak();
         let disk = options.restart.then(|| Scratch::new(&std::env::temp_dir())).transpose()?;
         let store = disk.as_ref().map(|disk| disk.path().to_owned());
+        let store_bytes = options.full.then_some(FULL_STORE_BYTES);
         let nodes = match route.is_cluster() {
-            true => Server::cluster(&ClusterSetup { options: export, ..ClusterSetup::new(link) }, &[2 << 30; 3])?,
-            false => vec![Server::cache(&CacheSetup { source: link, ram: "2GiB", store, options: export })?],
+            true => Server::cluster(
+                &ClusterSetup { options: export, store_bytes, ..ClusterSetup::new(link) },
+                &[2 << 30; 3],
+            )?,
+            false => vec![Server::cache_with_store(
+                &CacheSetup { source: link, ram: "2GiB", store, options: export },
+                store_bytes,
+            )?],
         };
+        if options.full {
+            self.fill(&nodes)?;
+        }
         let port = nodes[0].address.port();
         let mount = at(port, if options.nfs3_client { "3" } else { "4.2" }, port);
         Ok(Cache { mount, nodes, _disk: disk, _knfsd: None })
