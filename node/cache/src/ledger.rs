@@ -27,6 +27,8 @@ const REWARD: u32 = 4;
 
 /// The data that each mechanism may have outstanding or wasted at a stretch while the cache is full.
 const ALLOWANCE_MAX: u64 = 64 << 20;
+/// The same for files that are fetched whole, of which a renderer maps many at once.
+const WHOLE_FILES_MAX: u64 = 256 << 20;
 /// Data that is used repays its allowance, and `1 / USE_SHARE` more. Data that missed earns each mechanism
 /// `1 / MISS_SHARE`. Four mechanisms fetch data, so they waste about a tenth of what clients need from the source.
 const USE_SHARE: u64 = 10;
@@ -157,10 +159,12 @@ impl Ledger {
                 wasted: count("forebay_prefetch_wasted_total"),
             }
         });
+        let mut allowances = [Allowance::new(ALLOWANCE_MAX, Instant::now()); LABELS.len()];
+        allowances[Mechanism::ReadAhead as usize] = Allowance::new(WHOLE_FILES_MAX, Instant::now());
         let accounts = Accounts {
             outstanding: HashMap::new(),
             credit: CREDIT_MAX,
-            allowances: [Allowance::new(ALLOWANCE_MAX, Instant::now()); LABELS.len()],
+            allowances,
             widening: Allowance::new(WIDENING_MAX, Instant::now()),
             validations: VALIDATIONS_MAX,
             is_sweeping: false,

@@ -117,6 +117,7 @@ impl DataCache {
         }
     }
 
+    /// Scattered reads take long to reach each chunk, so the chunks are cached like a client's and not held as unread.
     async fn fetch_whole_file(self: Arc<Self>, user: Credentials, file: Arc<CachedFile>, chunks: u64) {
         for index in 0..chunks {
             let Ok(Ok(file_permit)) =
@@ -130,7 +131,7 @@ impl DataCache {
             };
             if self.cache.contains(&target.key).is_none() {
                 let Ok(permit) = self.readahead_permits.clone().try_acquire_owned() else { return };
-                self.speculate(&user, &file, target, (Mechanism::ReadAhead, Fill::Guess), (file_permit, permit));
+                self.speculate(&user, &file, target, (Mechanism::ReadAhead, Fill::Read), (file_permit, permit));
             }
         }
     }
@@ -158,8 +159,11 @@ impl DataCache {
 
     /// The cost of prefetching `bytes` that no stream is about to read; `None` if the cache has no room for them.
     pub(crate) fn guess_cost(&self, calls: u32, bytes: u64) -> Option<Cost> {
-        let bytes = if self.cache.is_full() { bytes } else { 0 };
-        self.cache.has_room_for(Fill::Guess, self.guessing.load(Relaxed)).then_some(Cost { calls, bytes })
+        self.cache.has_room_for(Fill::Guess, self.guessing.load(Relaxed)).then(|| self.cost(calls, bytes))
+    }
+
+    fn cost(&self, calls: u32, bytes: u64) -> Cost {
+        Cost { calls, bytes: if self.cache.is_full() { bytes } else { 0 } }
     }
 
     /// Counts the data of a small file as in flight, for as long as the result exists.
@@ -183,7 +187,8 @@ impl DataCache {
         let item = if mechanism == Mechanism::ReadAhead { Item::Chunk(key, index) } else { Item::Head(key) };
         let cost = match fill {
             Fill::Stream => Some(Cost::default()),
-            _ => self.guess_cost(data_cost(target.length), target.length),
+            Fill::Guess => self.guess_cost(data_cost(target.length), target.length),
+            _ => Some(self.cost(data_cost(target.length), target.length)),
         };
         if !self.is_fetching(&target) && cost.is_some_and(|cost| self.context.ledger.issue(item, mechanism, cost)) {
             self.context.counters.ahead_chunks.increment(1);
