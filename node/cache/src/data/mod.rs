@@ -109,6 +109,7 @@ pub(crate) struct DataCache {
     /// Isolated small reads, and those of them that went to the source.
     touches: Touches,
     misses: Touches,
+    has_store: bool,
     /// The bytes of small files that are being prefetched.
     guessing: Arc<AtomicU64>,
     /// Permits for read-ahead.
@@ -143,6 +144,7 @@ impl DataCache {
             piggybacks: SingleFlight::default(),
             atimes: AtimeTracker::new(url),
             guessing: Arc::default(),
+            has_store: stats.nvme.capacity > 0,
             touches: Touches::of_reads(ram),
             misses: Touches::of_misses(ram + stats.nvme.capacity),
             readahead_permits: Arc::new(Semaphore::new(readahead_limit(ram))),

@@ -117,8 +117,10 @@ impl DataCache {
         }
     }
 
-    /// Scattered reads take long to reach each chunk, so the chunks are cached like a client's and not held as unread.
     async fn fetch_whole_file(self: Arc<Self>, user: Credentials, file: Arc<CachedFile>, chunks: u64) {
+        // Scattered reads reach each chunk later than it may wait as unread, so it goes to the store like a client's.
+        let is_scattered = !file.state().cold().is_some_and(|cold| cold.reads.is_streaming());
+        let fill = if is_scattered && self.has_store { Fill::Read } else { Fill::Guess };
         for index in 0..chunks {
             let Ok(Ok(file_permit)) =
                 tokio::time::timeout(QUEUE_TIMEOUT, self.whole_file_permits.clone().acquire_owned()).await
@@ -131,7 +133,7 @@ impl DataCache {
             };
             if self.cache.contains(&target.key).is_none() {
                 let Ok(permit) = self.readahead_permits.clone().try_acquire_owned() else { return };
-                self.speculate(&user, &file, target, (Mechanism::ReadAhead, Fill::Read), (file_permit, permit));
+                self.speculate(&user, &file, target, (Mechanism::ReadAhead, fill), (file_permit, permit));
             }
         }
     }
