@@ -136,7 +136,7 @@ fn check_system(machine: &Machine<'_>) -> Result<()> {
         ("systemctl is-active systemd-timesyncd amazon-ssm-agent forebay", "active\nactive\nactive\n"),
         ("ss -Hltn sport = 22 or sport = 5355", ""),
         ("ss -Hltnp sport = 111 | grep -c forebay", "1\n"),
-        ("command -v mount.nfs mdadm", "/usr/sbin/mount.nfs\n/usr/sbin/mdadm\n"),
+        ("command -v mount.nfs", "/usr/sbin/mount.nfs\n"),
         ("journalctl -b -q --no-pager -p warning -o cat -u forebay-disks -u forebay-secrets", ""),
     ] {
         let (output, _) = machine.run(line, COMMAND_TIMEOUT)?;

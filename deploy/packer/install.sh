@@ -8,7 +8,6 @@ set -euo pipefail
 here=$(dirname "$(readlink -f "$0")")
 
 packages=(
-	mdadm  # RAID over the local disks
 	awscli # secrets at boot
 	amazon-ec2-utils # device names of EBS volumes
 	ca-certificates curl python3

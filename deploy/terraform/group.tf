@@ -13,7 +13,8 @@ locals {
   cache_devices     = [for index in range(var.cache_volumes.count) : "/dev/xvd${substr("fghijklm", index, 1)}" if var.cache_disk == "ebs"]
   ena_express_types = var.ena_express ? [for type in var.instance_types : type if data.aws_ec2_instance_type.given[type].ena_srd_supported] : []
 
-  # JSON strings are valid TOML strings. Secrets are not included, because nodes fetch them at boot.
+  # JSON strings are valid TOML strings. Secrets are not included, because nodes fetch them at boot. `cache` is for
+  # images of release 0.1, which combine their disks into that array. Later ones pass each disk as a flag.
   node_config = join("\n", concat([
     for key, value in {
       cluster            = var.name

@@ -164,13 +164,13 @@ variable "instance_types" {
 }
 
 variable "cache_disk" {
-  description = "Disk for the NVMe store: \"instance-store\" for a RAID 0 array of all local NVMe disks, \"ebs\" for one of cache_volumes, or \"none\" to cache in RAM only."
+  description = "Disk for the NVMe store: \"instance-store\" for all local NVMe disks, \"ebs\" for cache_volumes, or \"none\" to cache in RAM only."
   type        = string
   default     = "instance-store"
 
   validation {
     condition     = contains(["instance-store", "ebs", "none"], var.cache_disk)
-    error_message = "cache_disk must be \"instance-store\" (RAID 0 of all local NVMe disks), \"ebs\" or \"none\" (RAM only)."
+    error_message = "cache_disk must be \"instance-store\" (all local NVMe disks), \"ebs\" or \"none\" (RAM only)."
   }
 }
 

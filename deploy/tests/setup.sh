@@ -4,7 +4,7 @@
 set -euo pipefail
 tools=$(realpath -m "$1")
 here=$(dirname "$(readlink -f "$0")")
-debian=(cloud-init mdadm packer prometheus)
+debian=(cloud-init packer prometheus)
 
 wanted=$(cat "$here/requirements.txt" "$0" | sha256sum)
 [[ $(cat "$tools/complete" 2>/dev/null) != "$wanted" ]] || exit 0

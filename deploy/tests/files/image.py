@@ -155,8 +155,6 @@ def boots(place: pathlib.Path, image: pathlib.Path, files: dict[str, str]) -> st
     # Debian's packages of the image.
     (image / "usr/bin/aws").write_text('#!/bin/sh\nexec /opt/tools/bin/python -m awscli "$@"\n')
     (image / "usr/bin/aws").chmod(0o755)
-    (image / "usr/sbin").mkdir()
-    shutil.copy(DEBIAN / "sbin/mdadm", image / "usr/sbin")
     for disk in ("disk-a", "disk-b"):
         with (place / disk).open("wb") as file:
             file.truncate(200 << 20)

@@ -33,32 +33,16 @@ done
 check "units enabled as the image has them start" systemctl start forebay-disks forebay-secrets
 log forebay-disks
 log forebay-secrets
-check "two disks are one" sh -c '[ "$(blockdev --getsize64 /dev/md/forebay)" -gt 380000000 ]'
-head -c 1000000 /dev/urandom >/run/data
-dd if=/run/data of=/dev/md/forebay conv=fsync 2>/dev/null
-check "the array can be stopped" mdadm --stop /dev/md/forebay
-check "after a reboot" restart_disks
-check "it has what was on it" cmp -n 1000000 /run/data /dev/md/forebay
-# Host names change, and udev assembles arrays early. An array from an older image records the host that created it.
-again_as() {
-	hostname "$1"
-	for disk in a b; do mdadm --incremental "/dev/ubd$disk"; done
-	restart_disks && cmp -n 1000000 /run/data /dev/md/forebay && mdadm --stop /dev/md/forebay
-}
-mdadm --stop /dev/md/forebay
-check "it is found again under another host name" again_as ip-10-0-0-7
-mdadm --assemble --run --update=name --name=ip-10-0-0-8:forebay /dev/md/forebay /dev/ubda /dev/ubdb
-mdadm --stop /dev/md/forebay
-check "so is one that has the name of the machine that made it" again_as ip-10-0-0-9
-check "and it is there" restart_disks
+has_disks() { grep -x "FOREBAY_DISKS=$1" /run/forebay-disks/environment; }
+check "each disk is named once" has_disks '--cache=/dev/ubda --cache=/dev/ubdb'
 
 # One disk as an EBS volume whose name appears late. The other stands for the root volume.
-mdadm --stop /dev/md/forebay
-mdadm --zero-superblock /dev/ubda /dev/ubdb
 printf 'FOREBAY_CACHE_DISK=ebs\nFOREBAY_CACHE_VOLUMES=/dev/xvdf\n' >>/etc/forebay/environment
 (sleep 1 && ln -s ubdb /dev/xvdf) &
 check "a cache on EBS" restart_disks
-check "it uses only the listed volumes" sh -c 'grep ubdb /proc/mdstat && ! grep ubda /proc/mdstat'
+check "it uses only the listed volumes" has_disks --cache=/dev/ubdb
+sed -i '/^FOREBAY_CACHE_DISK=ebs/d' /etc/forebay/environment
+check "after a reboot" restart_disks
 
 check "secrets are root's alone" sh -c '[ "$(stat -c %a%U /run/forebay /run/forebay/* | tr "\n" " ")" = "700root 600root 600root 600root " ]'
 check "no secret is in the journal" sh -c '! journalctl -q --no-pager | grep -qF -e "$(cat /run/forebay/join-token)" -e "$(cat /run/forebay/recovery-key)" -e "$(cat /run/forebay/admin-token)"'
@@ -69,7 +53,7 @@ check "a node starts with these settings, and stays" sh -c 'systemctl is-active 
 log forebay | tail -n 5
 systemctl stop forebay
 
-# Outside EC2, the same unit serves a directory with the disk as its cache.
+# The same unit serves a directory. The disks take the place of the array that the user data names.
 mount -t tmpfs none /srv
 mkdir -p /srv/data /mnt/data
 chmod 1777 /srv/data
@@ -87,6 +71,7 @@ check "a failed pre-start script blocks the node" sh -c '! systemctl start foreb
 touch /run/joined
 check "the unit starts" systemctl start forebay
 check "it serves" within 20 healthy
+check "each disk has a store" sh -c 'for disk in a b; do head -c 7 "/dev/ubd$disk" | grep -a FBCACHE || exit; done'
 check "the post-start script finds it serving" within 20 test -e /run/started
 log forebay | tail -n 5
 check "showmount finds it through the port mapper" sh -c 'timeout 20 showmount -e 127.0.0.1 | grep "^/data "'

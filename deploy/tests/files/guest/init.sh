@@ -8,7 +8,7 @@ mount -t proc none /proc
 mount -t tmpfs none /run
 mkdir -p /run/kmod/lib /run/image /run/changes /run/work /run/root
 ln -s /usr/lib/uml/modules /run/kmod/lib/modules
-for module in overlay raid0 nfsv4 ipv6; do
+for module in overlay nfsv4 ipv6; do
 	modprobe -d /run/kmod "$module" || echo "cannot load $module"
 done
 root=/run/root
