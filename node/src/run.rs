@@ -176,6 +176,7 @@ async fn start_on(
         fleet.monitor(MonitoredNode { health, server, network, cluster: cluster.clone() });
     }
     if let Some(cluster) = &cluster {
+        membership::record_cache_size(cluster, &config, &network).await;
         cluster.serve();
     }
     let tasks = BackgroundTasks::start((&config, interop), state, listeners, nfs_address, floating.clone());

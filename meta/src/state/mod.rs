@@ -101,6 +101,10 @@ impl State {
                 // Advance time first, or a lease that has expired in the meantime would be renewed.
                 self.tick(*now_ms, changes);
                 self.nodes.renew(nodes, self.now_ms, changes);
+                // Weights that change at about the same time then share a ring.
+                if self.supports(Feature::StoreWeights) {
+                    self.nodes.update_ring(self.now_ms, changes);
+                }
                 Reply::Done
             }
             Command::Leave { node } => {

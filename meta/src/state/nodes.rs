@@ -255,7 +255,7 @@ impl Nodes {
     }
 
     /// Starts a new ring epoch if the serving nodes or their weights differ from the current ring.
-    fn update_ring(&mut self, now_ms: u64, changes: &mut Changes) {
+    pub(super) fn update_ring(&mut self, now_ms: u64, changes: &mut Changes) {
         let serving = self.nodes.iter().filter(|(_, record)| record.state == NodeState::Serving);
         let members: Vec<_> = serving.map(|(&id, record)| (id, record.description.weight)).collect();
         if members == self.ring.members {

@@ -46,6 +46,10 @@ pub enum Feature {
     Generations,
     /// Cache commands, pins and background jobs name their user.
     CommandUsers,
+    /// The export option `fetch_written`.
+    FetchWritten,
+    /// A node's weight follows the stores that it has opened.
+    StoreWeights,
 }
 
 impl Feature {
@@ -62,7 +66,12 @@ impl Feature {
             | Self::SharedSessions
             | Self::CacheJobs
             | Self::FloatingAddresses => 2,
-            Self::FileIdentities | Self::ClientRules | Self::Generations | Self::CommandUsers => 3,
+            Self::FileIdentities
+            | Self::ClientRules
+            | Self::Generations
+            | Self::CommandUsers
+            | Self::FetchWritten
+            | Self::StoreWeights => 3,
         }
     }
 }

@@ -6,7 +6,7 @@ use forebay_vfs::{Credentials, SetAttributes, SourceError, acl::Acl};
 use crate::{
     CachedFile, CachedSource,
     context::Miss,
-    file::{CoarseTime, Freshness, digest},
+    file::{CoarseTime, FileState, Freshness, digest},
     for_client,
     policy::OPEN_VALIDITY,
 };
@@ -29,10 +29,11 @@ impl CachedSource {
         if let Some(acl) = self.cached_acl(user, file) {
             return Ok(acl);
         }
-        let (stamp, version) = (self.attributes.stamp_request(), file.state().version_id());
+        let version_of = |state: &FileState| (state.version_id(), state.attributes.change);
+        let (stamp, version) = (self.attributes.stamp_request(), version_of(&file.state()));
         let acl = self.acl_at_source(user, file).await?;
         let mut state = file.state();
-        if state.changing == 0 && state.epoch <= stamp.epoch && state.version_id() == version {
+        if state.changing == 0 && state.epoch <= stamp.epoch && version_of(&state) == version {
             state.set_acl(digest(user), acl.clone(), CoarseTime::at(stamp.at), &self.attributes.access_overflow);
         }
         Ok(acl)

@@ -9,7 +9,9 @@ use bytes::Bytes;
 use forebay_percore::ReadMostly;
 use forebay_vfs::{Credentials, remote::RemoteSource, shared_calls::SharedCalls};
 
-use crate::{CachedOptions, Policy, counters::CachedCounters, ledger::Ledger, ownership::Ownership, waits::Waits};
+use crate::{
+    CachedOptions, Policy, counters::CachedCounters, ownership::Ownership, prefetch::ledger::Ledger, waits::Waits,
+};
 
 /// An operation on an object that has missed the cache.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

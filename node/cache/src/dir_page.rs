@@ -15,7 +15,7 @@ use forebay_coherence::CoherenceStamp;
 use forebay_vfs::SourceError;
 use parking_lot::Mutex;
 
-use super::{key::Key, open_pattern::OpenSequence};
+use super::{key::Key, prefetch::open_pattern::OpenSequence};
 
 /// The prefix of silly-rename names, which are hidden from directory listings.
 pub const SILLY_RENAME_PREFIX: &[u8] = b".nfs.forebay-";

@@ -24,15 +24,17 @@ use forebay_vfs::{Credentials, FileAttributes, FileKind, ObjectId, SourceFsid, S
 use parking_lot::{Mutex, MutexGuard};
 
 pub use self::access::{CoarseTime, digest};
+pub use self::mutation::{CarriedContent, MutationOutcome};
 pub use self::request::{ReplyOrigin, RequestStamp};
-use self::{access::AccessEntries, marks::Marks, request::ShortAge};
-pub(crate) use self::{access::AccessOverflow, marks::Needs, names::Found, prefetched::ChunkOrigin, removal::Retained};
+use self::{access::AccessEntries, request::ShortAge};
+pub(crate) use self::{access::AccessOverflow, names::Found, prefetched::ChunkOrigin, removal::Retained};
+pub(crate) use super::prefetch::marks::Needs;
 use super::{
     churn::Churn,
     dentries::DentryCache,
     dir_page::{CachedDirPage, Listing},
     policy::{Consistency, OPEN_VALIDITY, Policy, REFRESH_SHARE, SMALL_FILE_MAX, version_of},
-    readahead::ReadStreams,
+    prefetch::{marks::Marks, readahead::ReadStreams},
     single_flight::Flight,
     version::Version,
 };
@@ -40,7 +42,8 @@ use super::{
 mod access;
 mod access_overflow;
 mod future_ctime;
-mod marks;
+mod heir;
+mod mutation;
 mod names;
 mod prefetched;
 mod removal;
@@ -81,20 +84,6 @@ pub struct Validated {
     pub is_stale: bool,
     /// The need for which they were requested.
     pub(crate) need: Freshness,
-}
-
-/// The outcome of a mutation, for [`FileState::end_mutation`].
-#[derive(Clone, Copy, Debug)]
-pub struct MutationOutcome<'a> {
-    /// The post-operation attributes; `None` if they are unknown.
-    pub after: Option<&'a FileAttributes>,
-    pub began: Instant,
-    /// The mutation sequence number at its end.
-    pub epoch: u64,
-    /// The cached content that is valid for the new version, if any.
-    pub carried: Option<CarriedContent>,
-    /// No other mutation overlapped with this one.
-    pub is_exclusive: bool,
 }
 
 /// What [`FileState::observe`] did with a reply.
@@ -211,6 +200,7 @@ pub struct ColdState {
     pub(crate) may_hide_change: bool,
     /// The number of [`Retained`] pins.
     retainers: u32,
+    heir: Option<Box<heir::Heir>>,
     /// The dentries of a directory.
     dentries: Option<DentryCache>,
 }
@@ -562,7 +552,8 @@ impl FileState {
         }
         self.window = policy.min_timeout(attributes.kind);
         self.window_since = stamp.received;
-        self.version = version;
+        let inherited = self.inherited_id(attributes).filter(|_| !version.is_stable());
+        self.version = inherited.map_or(version, Version::tentative);
         self.carried_ms = 0;
         // A request in flight may return the previous version: later calls must not join it.
         self.flight = None;
@@ -598,7 +589,9 @@ impl FileState {
     ) -> bool {
         // No nonce is needed, because the owner supplies the ID of a tentative version.
         let version = stamp.version(attributes, 0);
-        let is_same = version.number() == self.version_id();
+        // A file keeps its ID across changes of its attributes, which may have changed its ACL.
+        let has_other_attributes = attributes.kind == FileKind::Regular && attributes.change != self.attributes.change;
+        let is_same = version.number() == self.version_id() && !has_other_attributes;
         if self.grant > number {
             return is_same;
         }
@@ -697,82 +690,6 @@ impl FileState {
         self.asked = None;
         self.grant = 0;
     }
-
-    /// Records the start of a mutation, whose sequence number is `ticket`.
-    pub fn begin_mutation(&mut self, ticket: u64) {
-        self.changing = self.changing.saturating_add(1);
-        self.epoch = ticket;
-        self.flight = None;
-        // Dentries may be carried across the mutation, but a listing no longer shows which names are missing.
-        if let Some(dentries) = self.dentries() {
-            dentries.clear_listing();
-        }
-    }
-
-    /// Whether the mutation `ticket` is the only change since the last validation: no other one overlapped with it, and
-    /// the pre-operation change attribute `before` equals the cached one.
-    pub fn is_only_mutation(&self, ticket: u64, before: Option<u64>) -> bool {
-        self.changing == 1 && self.epoch == ticket && self.asked.is_some() && before == Some(self.attributes.change)
-    }
-
-    pub fn end_mutation(&mut self, outcome: MutationOutcome<'_>, nonce: u64, policy: &Policy) {
-        let MutationOutcome { after, began, epoch, carried, is_exclusive } = outcome;
-        self.changing = self.changing.saturating_sub(1);
-        self.set_changed(true);
-        self.epoch = epoch;
-        self.flight = None;
-        (self.grant, self.grant_age) = (0, ShortAge::ZERO);
-        let carried_ms = carried.and_then(|_| self.carried_until(began, policy));
-        self.carried_ms = carried_ms.unwrap_or(0);
-        let version_id = match carried.filter(|_| carried_ms.is_some()) {
-            Some(CarriedContent::Same) => self.version_id(),
-            Some(CarriedContent::NewVersion(version_id)) => version_id,
-            None => {
-                self.clear_dentries();
-                self.clear_access();
-                nonce
-            }
-        };
-        // The source's clock may hide another machine's write in the same tick as this mutation.
-        self.version = Version::tentative(version_id);
-        self.window = policy.min_timeout(self.attributes.kind);
-        self.window_since = began;
-        match after {
-            Some(after) => {
-                let same_permissions = (after.mode, after.uid, after.gid)
-                    == (self.attributes.mode, self.attributes.uid, self.attributes.gid);
-                if !same_permissions {
-                    self.clear_access();
-                }
-                self.attributes = after.clone();
-                // The order in which the source executed overlapping mutations is unknown.
-                self.asked = is_exclusive.then_some(began);
-                self.provenance = if is_exclusive { Provenance::Complete } else { Provenance::Overlapped };
-            }
-            None => self.blurred = true,
-        }
-        if self.blurred {
-            // The post-operation attributes of overlapping mutations may predate the one whose outcome is unknown.
-            self.asked = None;
-            self.provenance = Provenance::Incomplete;
-            self.blurred = self.changing > 0;
-        }
-        if self.changing == 0 {
-            self.pre_op_check = match self.pre_op_check {
-                PreOpCheck::Mismatch | PreOpCheck::OutOfBandChange => PreOpCheck::OutOfBandChange,
-                PreOpCheck::Pending | PreOpCheck::Match => PreOpCheck::Pending,
-            };
-        }
-    }
-}
-
-/// The content that stays cached across a mutation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CarriedContent {
-    /// Everything, under the same version ID, because the mutation changed only attributes.
-    Same,
-    /// The content that was carried over to this new version ID.
-    NewVersion(u64),
 }
 
 #[cfg(test)]

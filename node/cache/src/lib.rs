@@ -12,7 +12,6 @@
 //! * No lock is held during a request to the source.
 
 mod acl;
-mod allowance;
 mod attributes;
 mod churn;
 mod cluster;
@@ -24,17 +23,16 @@ mod dentries;
 mod dir_page;
 mod directory;
 mod file;
+mod inheritance;
 mod key;
-mod ledger;
 mod listed_names;
 pub mod manage;
-mod open_pattern;
 mod options;
 mod ownership;
 mod peer_service;
 mod policy;
 mod prefetch;
-mod readahead;
+mod prefetcher;
 mod reads;
 mod repair;
 mod resolved;
@@ -46,6 +44,7 @@ mod version;
 mod volume;
 mod waits;
 mod write_through;
+mod written;
 
 use std::{
     fmt,
@@ -64,7 +63,7 @@ use xxhash_rust::xxh3::xxh3_64;
 pub use self::compat::root::*;
 use self::{
     attributes::AttributeCache, context::Context, counters::CachedCounters, data::DataCache, directory::DirectoryCache,
-    ownership::Standalone, prefetch::Prefetcher, repair::Repair, single_flight::SingleFlight,
+    inheritance::Heirs, ownership::Standalone, prefetcher::Prefetcher, repair::Repair, single_flight::SingleFlight,
 };
 pub use self::{
     attributes::FileHorizons,
@@ -72,10 +71,10 @@ pub use self::{
     cluster::{handoff, source::ClusterSource},
     dir_page::SILLY_RENAME_PREFIX,
     file::CachedFile,
-    ledger::PrefetchTotals,
     options::CachedOptions,
     peer_service::ChunkService,
     policy::{Consistency, LookupCache, OnPartition, Policy},
+    prefetch::ledger::PrefetchTotals,
     silly_rename::SillyRename,
     volume::CachedVolume,
     waits::WaitCause,
@@ -92,6 +91,8 @@ pub struct CachedSource {
     directories: Arc<DirectoryCache>,
     prefetcher: Arc<Prefetcher>,
     repair: Repair,
+    heirs: Arc<Heirs>,
+    written: written::WrittenFiles,
     /// The objects that are being fetched for a peer's prefetch, by key.
     peer_prefetches: SingleFlight<u128, ()>,
     /// For the requests of peers. `None` on a standalone node.
@@ -149,6 +150,7 @@ impl CachedSource {
         let directories = Arc::new(DirectoryCache::new(context.clone(), attributes.clone(), data.clone()));
         let prefetcher =
             Arc::new(Prefetcher::new(context.clone(), attributes.clone(), data.clone(), directories.clone()));
+        let heirs = Heirs::new(context.clone(), attributes.clone(), data.clone());
         let repair = Repair::new(context.clone(), attributes.clone());
         Arc::new(Self {
             context,
@@ -157,6 +159,8 @@ impl CachedSource {
             directories,
             prefetcher,
             repair,
+            heirs,
+            written: written::WrittenFiles::default(),
             peer_prefetches: SingleFlight::default(),
             cluster,
         })

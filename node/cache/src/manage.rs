@@ -11,6 +11,7 @@
 pub mod progress;
 mod queue;
 pub mod selection;
+mod stale_pins;
 mod walk;
 pub mod warm;
 
@@ -51,6 +52,13 @@ pub enum PathError {
     Symlink { at: String },
     #[error("/{at}: {}", reason(*.error))]
     Source { at: String, error: SourceError },
+}
+
+impl PathError {
+    /// Whether the source has said that the path does not exist.
+    pub fn is_missing(&self) -> bool {
+        matches!(self, Self::Source { error: SourceError::Errno(libc::ENOENT), .. })
+    }
 }
 
 /// A path in an export, and the files selected below it.
@@ -243,16 +251,6 @@ impl CachedSource {
         }
     }
 
-    /// Persists and pins a file's selected stripes.
-    async fn pin_stripes(&self, entry: &TreeEntry, stripes: &Stripes) -> Result<(), PinLimit> {
-        self.persist_stripes(entry, stripes).await;
-        let (cache, is_selected) = (&self.data.cache, |index: u32| stripes.has_chunk(entry.key, index.into()));
-        if stripes.bytes(entry.key, entry.attributes.size) == entry.attributes.size {
-            return cache.pin_file(entry.key, true).await;
-        }
-        cache.pin_part(entry.key, &is_selected).await
-    }
-
     /// A file's bytes in RAM, and its bytes that are only on NVMe.
     fn presence(&self, entry: &TreeEntry) -> (u64, u64) {
         let Some((version_id, size)) = self.version_and_size(entry) else { return (0, 0) };
@@ -305,6 +303,15 @@ impl Target {
 }
 
 impl SelectedTarget<'_> {
+    /// Persists and pins a file's selected stripes.
+    async fn pin_stripes(&self, entry: &TreeEntry) -> Result<(), PinLimit> {
+        self.source.persist_stripes(entry, &self.stripes).await;
+        let is_selected = |index: u32| self.stripes.has_chunk(entry.key, index.into());
+        let is_whole = self.share(entry).1 == entry.attributes.size;
+        let part = (!is_whole).then_some::<&(dyn Fn(u32) -> bool + Sync)>(&is_selected);
+        self.source.data.cache.pin_as(entry.key, self.label_for(entry.key), part).await
+    }
+
     fn is_excluded(&self, relative: &[u8]) -> bool {
         self.selection.exclusions.matches(relative, || self.display_path(relative))
     }
@@ -439,7 +446,7 @@ impl SelectedTarget<'_> {
             for entry in self.files_of(step, progress, &self.stripes) {
                 let (files, bytes) = self.share(&entry);
                 let outcome = match pinned && (files, bytes) != (0, 0) {
-                    true => self.source.pin_stripes(&entry, &self.stripes).await,
+                    true => self.pin_stripes(&entry).await,
                     false => self.source.data.cache.pin_file(entry.key, false).await,
                 };
                 match outcome {

@@ -7,7 +7,7 @@ use std::{ops::Range, sync::Arc, time::Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use forebay_coherence::Expiry;
+use forebay_coherence::{Expiry, Inheritance};
 use forebay_meta::state::{FileKey, NodeId};
 use forebay_proto::cluster::Ring;
 use forebay_store::ChunkKey;
@@ -116,6 +116,8 @@ pub(crate) trait Ownership: Send + Sync {
     async fn fetch_from_former_owner(&self, chunk: &ChunkSpec, counters: &CachedCounters) -> Option<Bytes>;
 
     async fn expire_peers(&self, scopes: &[Expiry]);
+
+    async fn announce_inheritances(&self, _confirmed: &[Inheritance]) {}
 
     /// Leaves the repair of the names that lead to a vanished object to its file owner. `false` if this node must do it.
     async fn request_repair(&self, key: FileKey) -> bool;

@@ -18,7 +18,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_cluster::chunks::{Caller, ChunkProvider, FillNotifier, Provided};
 use forebay_coherence::{
-    Expiry, Grant, Refusal,
+    Expiry, Grant, Inheritance, Refusal,
     coherence::{ExportCache, Route},
     messages::{
         AttributeGrant, FileRequest, ListedEntry, LookupReply, Message, NameResolution, ObjectReply, PageReply,
@@ -70,6 +70,10 @@ struct Requester {
     node: NodeId,
     epoch: u64,
     began: Instant,
+}
+
+fn fill_of(is_prefetch: bool) -> Fill {
+    if is_prefetch { Fill::Guess } else { Fill::Read }
 }
 
 fn freshness_of(options: LookupOptions) -> Freshness {
@@ -171,7 +175,7 @@ impl CachedSource {
         peer: Requester,
         user: &Credentials,
         (id, number): (ObjectId, u64),
-        (options, opening): (LookupOptions, Opening),
+        (options, opening, fill): (LookupOptions, Opening, Fill),
     ) -> Result<ObjectReply, SourceError> {
         let need = freshness_of(options);
         let file = self.attributes.object(user, &id).await?;
@@ -191,7 +195,7 @@ impl CachedSource {
         };
         let size = grant.attributes.size;
         let is_wanted = file.kind() == FileKind::Regular && size > 0 && size <= u64::from(options.read);
-        let data = if is_wanted { self.data.pass_small(&file, grant.content, size) } else { None };
+        let data = if is_wanted { self.data.pass_small(&file, (grant.content, size), fill) } else { None };
         Ok(ObjectReply { id, grant, access, data })
     }
 
@@ -270,7 +274,9 @@ impl CachedSource {
         let lookups = targets.into_iter().map(|(target, number)| async move {
             match target {
                 LookupTarget::Object(id) => {
-                    let object = self.lookup_object_for(peer, user, (id, number), (options, opening)).await;
+                    let object = self
+                        .lookup_object_for(peer, user, (id, number), (options, opening, fill_of(is_prefetch)))
+                        .await;
                     Ok(LookupReply { directory: None, object })
                 }
                 LookupTarget::Name(dir, name) => self.lookup_name_for(peer, user, (dir, &name, number), options).await,
@@ -371,7 +377,7 @@ impl CachedSource {
             let replies =
                 self.context.remote.lookup_attributes_many(&ctx, &batch, LookupOptions { read, ..options }).await?;
             for object in replies.into_iter().filter_map(|reply| reply.and_then(|reply| reply.object).ok()) {
-                self.data.admit_object(user, &object, None, (stamp, Fill::Read)).await;
+                self.data.admit_object(user, &object, None, (stamp, fill_of(is_prefetch))).await;
             }
             Ok(())
         };
@@ -451,6 +457,7 @@ impl ExportCache for CachedSource {
             state.begin_mutation(late_ticket);
         }
         let (nonce, policy) = (self.attributes.next_nonce(), self.policy());
+        state.check_heir_at_release(after);
         // The peer's post-operation attributes are current only if no other mutation overlapped with its own.
         let is_exclusive = state.changing == 1 && Some(state.epoch) == ticket;
         let after = after.filter(|after| after.kind == file.kind() && is_exclusive);
@@ -489,6 +496,16 @@ impl ExportCache for CachedSource {
 
     async fn repair_names(&self, object: FileKey) {
         self.repair.repair_names(object).await;
+    }
+
+    fn propose_inheritance(&self, inheritance: Inheritance) {
+        if let Some(file) = self.attributes.table.peek(inheritance.file.to_u128()) {
+            self.heirs.propose(file, inheritance);
+        }
+    }
+
+    fn inherit(&self, inheritance: Inheritance) {
+        self.heirs.inherit(inheritance);
     }
 
     fn names(&self, dir: &ObjectId, names: &[Bytes]) -> Vec<NameResolution> {

@@ -179,7 +179,7 @@ pub fn changed_within(attributes: &FileAttributes, period: Duration, now: i128) 
     nanoseconds(attributes.changed) + period.as_nanos().cast_signed() > now
 }
 
-fn nanoseconds(time: Time) -> i128 {
+pub(crate) fn nanoseconds(time: Time) -> i128 {
     i128::from(time.seconds) * 1_000_000_000 + i128::from(time.nanoseconds)
 }
 

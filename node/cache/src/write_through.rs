@@ -9,11 +9,15 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use forebay_coherence::coherence::ExportCache as _;
 use forebay_store::Fill;
 use forebay_vfs::{
     Credentials, FileAttributes, FileKind, NewObject, SetAttributes, SourceError, XattrSet,
     acl::Acl,
-    remote::{CreateResult, DirectoryChange, OpenPin, WccData},
+    remote::{
+        CreateResult, DirectoryChange, OpenPin, WccData,
+        relink::{Relink, Relinked},
+    },
     volume::WriteDone,
 };
 
@@ -23,6 +27,7 @@ use super::{
     directory::record_name,
     file::{CarriedContent, MutationOutcome, RequestStamp},
     for_client,
+    inheritance::{leaves_data, may_inherit, proposal},
 };
 
 /// The maximum size in chunks of a file whose cached data is carried across a WRITE. Larger files are fetched again.
@@ -42,6 +47,8 @@ struct Mutation<'a> {
     began: Instant,
     /// See [`super::file::FileState::expected_change`].
     expected: Option<u64>,
+    /// The resulting version, if the mutation has left the data alone.
+    unchanged: Option<u64>,
     is_pending: bool,
 }
 
@@ -55,7 +62,7 @@ impl<'a> Mutation<'a> {
         state.begin_mutation(ticket);
         let expected = state.expected_change();
         drop(state);
-        Self { source, file, ticket, began: Instant::now(), expected, is_pending: true }
+        Self { source, file, ticket, began: Instant::now(), expected, unchanged: None, is_pending: true }
     }
 
     /// Checks the pre-operation change attribute in the source's reply. Returns whether cached content may be carried
@@ -82,8 +89,24 @@ impl<'a> Mutation<'a> {
         self.finish(after, carried);
     }
 
+    /// Ends a mutation of a file's names. The file's attributes must be revalidated, but its data may be inherited.
+    fn end_relink(mut self, wcc: Option<&WccData>) {
+        wcc.into_iter().for_each(|wcc| self.keep_data(wcc));
+        self.end(None, None);
+    }
+
+    /// Records that the mutation has left the data alone. In a cluster that was proposed under the write intent.
+    fn keep_data(&mut self, wcc: &WccData) {
+        let Some(inheritance) = proposal(self.file.cluster_key(), wcc) else { return };
+        self.unchanged = Some(inheritance.to);
+        if self.source.cluster.is_none() {
+            self.source.propose_inheritance(inheritance);
+        }
+    }
+
     fn finish(&self, after: Option<&FileAttributes>, carried: Option<CarriedContent>) {
         let mut state = self.file.state();
+        state.check_heir(self.unchanged);
         // Another mutation may have begun during the cache update.
         let is_exclusive = state.changing == 1 && state.epoch == self.ticket;
         let carried = carried.filter(|_| is_exclusive);
@@ -130,6 +153,7 @@ impl CachedSource {
             None
         };
         mutation.end(Some(after), carried.map(CarriedContent::NewVersion));
+        self.record_written(user, file, written.count.into());
         Ok(WriteDone { count: written.count.into(), stable: written.stable, verifier: written.verifier })
     }
 
@@ -199,12 +223,13 @@ impl CachedSource {
         if *set == SetAttributes::default() {
             return Ok(());
         }
-        let mutation = Mutation::begin(self, file);
+        let mut mutation = Mutation::begin(self, file);
         let wcc = self.context.remote.set_attributes(&for_client(user), &file.id(), set).await;
         // Even a chmod that leaves the mode as it is can change the ACL.
         if set.mode.is_some() {
             file.state().clear_access();
         }
+        wcc.iter().filter(|_| leaves_data(set)).for_each(|wcc| mutation.keep_data(wcc));
         self.end_attributes(mutation, wcc, set.size.is_none()).map(drop)
     }
 
@@ -305,13 +330,25 @@ impl CachedSource {
         name: &[u8],
     ) -> Result<DirectoryChange, SourceError> {
         let (dir_mutation, file_mutation) = (Mutation::begin(self, dir), Mutation::begin(self, file));
-        let linked = self.context.remote.link(&for_client(user), &file.id(), &dir.id(), name).await;
         // A stale error does not identify the object, so neither is marked as gone.
-        let dir_change = linked?;
+        let linked = self.relink(user, file, Relink::Link { to: (&dir.id(), name) }).await?;
+        let dir_change = linked.directories.1;
         self.end_directory(dir_mutation, &dir_change, &[(name, Some(file.key()))]);
-        // The reply has no post-operation attributes for the file.
-        file_mutation.end(None, None);
+        file_mutation.end_relink(linked.file.as_ref());
         Ok(for_clients(dir, dir_change))
+    }
+
+    /// Sends a mutation of a file's names. It also fetches the file's attributes if its data may be inherited.
+    async fn relink(&self, user: &Credentials, file: &CachedFile, how: Relink<'_>) -> Result<Relinked, SourceError> {
+        let is_watched = {
+            let state = file.state();
+            let is_last_link = state.attributes.links <= 1
+                && state.expected_change().is_some()
+                && matches!(how, Relink::Remove { .. });
+            self.heirs.is_enabled() && may_inherit(&state.attributes) && !is_last_link
+        };
+        let (remote, ctx) = (&*self.context.remote, for_client(user));
+        if is_watched { remote.relink(&ctx, &file.id(), how).await } else { how.send(remote, &ctx, &file.id()).await }
     }
 
     /// Removes a name. With `silly_rename` the file is silly-renamed instead, and removed when the [`SillyRename`] is
@@ -327,20 +364,21 @@ impl CachedSource {
             return self.silly_rename(user, dir, name).await;
         }
         let target = self.cached_object(dir, name);
-        let exists = target.is_some() && self.has_current_dentries(dir);
+        let exists = self.has_current_dentries(dir);
         self.before_unlink(target.as_deref());
         let mutation = Mutation::begin(self, dir);
         let file_mutation = target.as_deref().map(|file| Mutation::begin(self, file));
-        let (ctx, id) = (for_client(user), dir.id());
-        let removed = match exists {
-            true => self.context.remote.remove_existing(&ctx, &id, name).await,
-            false => self.context.remote.remove(&ctx, &id, name).await,
+        let id = dir.id();
+        let removed = match &target {
+            Some(file) => self.relink(user, file, Relink::Remove { from: (&id, name), is_proven: exists }).await,
+            None => self.context.remote.remove(&for_client(user), &id, name).await.map(|it| Relinked::in_one(it, None)),
         };
-        let dir_change = removed.map_err(|error| self.attributes.mark_if_stale(dir, error))?;
+        let removed = removed.map_err(|error| self.attributes.mark_if_stale(dir, error))?;
+        let dir_change = removed.directories.0;
         self.end_directory(mutation, &dir_change, &[(name, None)]);
         if let Some(file_mutation) = file_mutation {
             // The object may have other links, so it is invalidated but not marked as gone.
-            file_mutation.end(None, None);
+            file_mutation.end_relink(removed.file.as_ref());
         }
         Ok((for_clients(dir, dir_change), None))
     }
@@ -389,19 +427,18 @@ impl CachedSource {
         self.before_unlink(replaced.as_deref());
         let moved = self.cached_object(from, old);
         let is_proven = self.has_current_dentries(from) && !from.state().may_hide_change();
-        let existing = moved.as_ref().filter(|_| is_proven).map(|file| file.id());
         let same_directory = Arc::ptr_eq(from, to);
         let from_mutation = Mutation::begin(self, from);
         let to_mutation = (!same_directory).then(|| Mutation::begin(self, to));
-        let file_mutations = [moved.as_deref(), replaced.as_deref()];
-        let file_mutations = file_mutations.map(|file| file.map(|file| Mutation::begin(self, file)));
+        let [moved_mutation, replaced_mutation] =
+            [moved.as_deref(), replaced.as_deref()].map(|file| file.map(|file| Mutation::begin(self, file)));
         let (ctx, old_entry, new_entry) = (for_client(user), (&from.id(), old), (&to.id(), new));
-        let renamed = match &existing {
-            Some(object) => self.context.remote.rename_existing(&ctx, object, old_entry, new_entry).await,
-            None => self.context.remote.rename(&ctx, old_entry, new_entry).await,
-        };
         // On failure, dropping `silly` removes the silly-rename link again.
-        let (from_change, to_change) = renamed?;
+        let renamed = match &moved {
+            Some(file) => self.relink(user, file, Relink::Rename { from: old_entry, to: new_entry, is_proven }).await?,
+            None => Relinked::new(self.context.remote.rename(&ctx, old_entry, new_entry).await?, None),
+        };
+        let (from_change, to_change) = renamed.directories;
         // The cached dentries say what was moved, and over what, only if neither directory had changed at the source.
         let are_unchanged = from_change.atomic
             && to_change.atomic
@@ -422,7 +459,8 @@ impl CachedSource {
         if let Some(to_mutation) = to_mutation {
             self.end_directory(to_mutation, &to_change, &[]);
         }
-        file_mutations.into_iter().flatten().for_each(|mutation| mutation.end(None, None));
+        moved_mutation.into_iter().for_each(|mutation| mutation.end_relink(renamed.file.as_ref()));
+        replaced_mutation.into_iter().for_each(|mutation| mutation.end(None, None));
         Ok((for_clients(from, from_change), for_clients(to, to_change), silly))
     }
 
@@ -470,13 +508,14 @@ impl CachedSource {
         self.end_attributes(mutation, Ok(wcc), false).map(drop)
     }
 
-    /// Sets an ACL. Nothing is carried across that, because the cached access masks no longer apply.
+    /// Sets an ACL. Only data survives that, because the cached access masks no longer apply.
     pub(crate) async fn set_acl(&self, user: &Credentials, file: &CachedFile, acl: &Acl) -> Result<(), SourceError> {
-        let mutation = Mutation::begin(self, file);
+        let mut mutation = Mutation::begin(self, file);
         let wcc = self.context.remote.set_acl(&for_client(user), &file.id(), acl).await;
         if file.kind() == FileKind::Directory {
             file.state().cold_mut().has_default_acl = None;
         }
+        wcc.iter().for_each(|wcc| mutation.keep_data(wcc));
         self.end_attributes(mutation, wcc, false).map(drop)
     }
 
@@ -553,8 +592,9 @@ impl CachedSource {
         value: &Bytes,
         how: XattrSet,
     ) -> Result<DirectoryChange, SourceError> {
-        let mutation = Mutation::begin(self, file);
+        let mut mutation = Mutation::begin(self, file);
         let wcc = self.context.remote.xattr_set(&for_client(user), &file.id(), name, value, how).await;
+        wcc.iter().for_each(|wcc| mutation.keep_data(wcc));
         self.end_attributes(mutation, wcc, file.kind() != FileKind::Directory)
     }
 
@@ -565,8 +605,9 @@ impl CachedSource {
         file: &CachedFile,
         name: &[u8],
     ) -> Result<DirectoryChange, SourceError> {
-        let mutation = Mutation::begin(self, file);
+        let mut mutation = Mutation::begin(self, file);
         let wcc = self.context.remote.xattr_remove(&for_client(user), &file.id(), name).await;
+        wcc.iter().for_each(|wcc| mutation.keep_data(wcc));
         self.end_attributes(mutation, wcc, file.kind() != FileKind::Directory)
     }
 }

@@ -53,6 +53,8 @@ pub enum Topic {
     Expiry = 16,
     /// Heartbeats that report what a node reaches, and the probes for that.
     Health = 17,
+    /// File versions that have the data of an earlier version.
+    Inheritance = 18,
 }
 
 /// Why a call returned no response.

@@ -41,7 +41,7 @@ use tokio_util::sync::CancellationToken;
 use self::delegation::{Registry, RingTransition};
 pub(super) use super::messages::RPC_TIMEOUT;
 use super::{
-    DRIFT_MS, Expiry, Grant, GrantHolder, GrantRequest, Heartbeat, Owner, RingHistory, TICK_MS,
+    DRIFT_MS, Expiry, Grant, GrantHolder, GrantRequest, Heartbeat, Inheritance, Owner, RingHistory, TICK_MS,
     messages::{FileRequest, Message, NameResolution, Response},
     remote_intent::{INTENT_TIMEOUT, RemoteIntent, RemoteIntentId, RemoteIntentRequest},
 };
@@ -94,6 +94,12 @@ pub trait ExportCache: Send + Sync {
 
     /// A peer has found that an object which this node owns no longer exists. Returns once no node resolves a name to it.
     async fn repair_names(&self, _object: FileKey) {}
+
+    /// A mutation in flight has left the data of a file that this node owns unchanged.
+    fn propose_inheritance(&self, _inheritance: Inheritance) {}
+
+    /// The file owner has confirmed that two versions have the same data.
+    fn inherit(&self, _inheritance: Inheritance) {}
 
     /// Resolves names in a directory from the cache.
     fn names(&self, dir: &ObjectId, names: &[Bytes]) -> Vec<NameResolution>;
@@ -207,6 +213,7 @@ impl Coherence {
         cluster.register(Topic::Kept, coherence.delegation_handler());
         cluster.register(Topic::Invalidation, coherence.invalidation_handler());
         cluster.register(Topic::Expiry, coherence.expiry_handler());
+        cluster.register(Topic::Inheritance, coherence.inheritance_handler());
         // Last, because peers take a node that serves only this topic for one of an earlier release.
         cluster.register(Topic::Files, Arc::new(FilesHandler(coherence.clone())));
         let (runner, guard) = (coherence.clone(), CloseOnDrop(coherence.clone()));

@@ -77,7 +77,7 @@ impl Coherence {
         rpc::handler::<Request, _>(Arc::new(ExpiryService(self.clone())))
     }
 
-    fn live_peers(&self) -> Vec<NodeId> {
+    pub(crate) fn live_peers(&self) -> Vec<NodeId> {
         let view = self.inner.read().view.clone();
         view.map_or_else(Vec::new, |view| PeerSet::Live.in_view(&view).map(|(node, _)| node).collect())
     }

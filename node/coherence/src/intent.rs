@@ -124,6 +124,10 @@ impl WriteIntent {
         self.write.as_ref().expect("the release consumes the intent")
     }
 
+    pub fn object(&self) -> &ObjectId {
+        &self.write().object
+    }
+
     /// Whether the intent is still valid. If so, the client may get its reply before the release, because the file
     /// owner issues no grant until then.
     pub fn is_valid(&self) -> bool {
@@ -149,10 +153,15 @@ impl WriteIntent {
         self.write().coherence.ring_epoch.subscribe()
     }
 
+    /// Whether the intent is valid and at another node, so that the client need not wait for its release.
+    pub fn may_end_later(&self) -> bool {
+        matches!(self.write().state, IntentState::Remote(_)) && self.is_valid()
+    }
+
     /// Ends the mutation and returns when the client may get its reply. A valid intent at another node is released in
     /// the background.
     pub async fn end(self) {
-        if matches!(self.write().state, IntentState::Remote(_)) && self.is_valid() {
+        if self.may_end_later() {
             tokio::spawn(self.release(None));
         } else {
             self.release(None).await;

@@ -20,6 +20,7 @@ mod compat;
 mod expiry;
 mod expiry_scope;
 mod holder;
+mod inheritance;
 pub mod intent;
 mod invalidation;
 mod last_change;
@@ -32,6 +33,7 @@ pub mod shared_intent;
 mod stamp;
 #[cfg(test)]
 mod tests;
+mod version_pair;
 mod writer;
 
 #[doc(hidden)]
@@ -44,6 +46,7 @@ pub use owner::{BeginOutcome, Grant, Heartbeat, HeartbeatReply, MutationId, Owne
 pub use ownership::{OwnerFn, Ownership};
 pub use ring_history::{RingChange, RingHistory};
 pub use stamp::CoherenceStamp;
+pub use version_pair::Inheritance;
 pub use writer::Writer;
 
 /// Interval at which a grant holder renews its peer leases.

@@ -18,7 +18,7 @@ macro_rules! remote_source {
 
             impl $source {
                 /// The object that a name resolves to before a mutation, which reports any error but an outage itself.
-                async fn resolve_name(
+                pub(super) async fn resolve_name(
                     &self,
                     by: &RequestContext,
                     dir: &ObjectId,

@@ -24,6 +24,7 @@ use forebay_vfs::{
     remote::{
         Committed, CreateResult, DataRead, DirectoryChange, Health, LookupOptions, LookupResult, LookupTarget,
         ObjectInfo, OpenPin, Page, RemoteSource, RequestContext, SourceLoad, WccData, Written,
+        relink::{Relink, Relinked},
     },
     shared_calls::SharedCalls,
 };
@@ -603,6 +604,10 @@ impl RemoteSource for MeteredSource {
         to: (&ObjectId, &[u8]),
     ) -> Result<(DirectoryChange, DirectoryChange)> {
         self.admitted(by).await?.rename_existing(by, object, from, to).await
+    }
+
+    async fn relink(&self, by: &RequestContext, file: &ObjectId, how: Relink<'_>) -> Result<Relinked> {
+        self.admitted(by).await?.relink(by, file, how).await
     }
 
     async fn read_link(&self, by: &RequestContext, link: &ObjectId) -> Result<Bytes> {

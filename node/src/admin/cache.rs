@@ -20,7 +20,7 @@ use axum::{
 use forebay_cache::{
     CachedSource,
     manage::{
-        FileRow, SelectedTarget, Target,
+        FileRow, PathError, SelectedTarget, Target,
         progress::{self, Failure, Totals},
         selection::{Exclusions, Selection, WarmLimits},
         warm::{PARALLEL, PARALLEL_MAX, WarmOptions},
@@ -411,12 +411,29 @@ async fn process_paths(job: &Job, tracker: &Arc<progress::Progress>) {
     let (began, walk) = (Instant::now(), &Semaphore::new(1));
     let process = |index: usize| async move {
         let (path, progress) = (&job.paths[index], tracker.part());
+        let unpins = matches!(job.verb, Verb::Unpin | Verb::Evict);
+        let mut released = 0;
         match target(job, path, began).await {
             Ok(target) => {
                 let _turn = if target.top.kind() == FileKind::Directory { walk.acquire().await.ok() } else { None };
-                process_target(job, &target.select(job.selection.clone()), &progress).await;
+                let mut target = target.select(job.selection.clone());
+                if unpins || job.task.pins(job.verb) {
+                    released = target.release_stale_pins().await;
+                }
+                process_target(job, &target, &progress).await;
             }
-            Err(reason) => progress.fail(path.label.clone(), reason),
+            Err(error) => {
+                let mut reason = error.to_string();
+                // A pin may be running again by itself while its tree is being swapped.
+                if unpins && error.is_missing() {
+                    released = path.source.release_pins_of(&path.label).await;
+                    reason += "; any files that were pinned by this path are unpinned";
+                }
+                progress.fail(path.label.clone(), reason);
+            }
+        }
+        if released > 0 {
+            tracing::info!(path = path.label, files = released, "unpinned files that have left the path");
         }
         Line::Path { path: path.label.clone(), totals: progress.now().0 }
     };
@@ -441,9 +458,8 @@ async fn process_paths(job: &Job, tracker: &Arc<progress::Progress>) {
     }
 }
 
-async fn target(job: &Job, path: &ResolvedPath, began: Instant) -> Result<Target, String> {
-    let found = path.source.resolve_path_since(&path.user, path.relative.as_bytes(), began).await;
-    let (top, ancestors) = found.map_err(|error| error.to_string())?;
+async fn target(job: &Job, path: &ResolvedPath, began: Instant) -> Result<Target, PathError> {
+    let (top, ancestors) = path.source.resolve_path_since(&path.user, path.relative.as_bytes(), began).await?;
     let name = path.relative.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
     Ok(Target {
         source: path.source.clone(),

@@ -68,7 +68,8 @@ Options of cached exports (sizes such as 512MiB; times such as 500ms, 30, 5m, 2h
   Revalidation  policy=close-to-open|read-mostly|strict (scratch is an alias of read-mostly), actimeo=TIME,
                 acregmin=TIME, acregmax=TIME, acdirmin=TIME, acdirmax=TIME, lookupcache=all|positive|none,
                 serve_stale=TIME, on_partition=refuse|serve
-  Cache         readahead=SIZE, prefetch=on|off, quota=SIZE, ttl=TIME, metadata=SIZE, atime=on|off
+  Cache         readahead=SIZE, prefetch=on|off, fetch_written=on|off, quota=SIZE, ttl=TIME, metadata=SIZE,
+                atime=on|off
   Source        connections=1..16, slots=1..128, timeout=TIME, mountport=N, source_tls=off|on,
                 source_quotas=auto|none
   Discovery     discover=off|on, include=GLOB, exclude=GLOB, rescan=TIME

@@ -4,10 +4,9 @@ use forebay_telemetry::text::escape;
 
 use super::cache_client::{Exclude, Files, Scope, check_failures, run_job, vanished_suffix};
 use crate::admin::{
-    cache::{PATHS_MAX, Report, Request, Task, Verb},
+    cache::{Report, Request, Task, Verb},
     cluster_jobs::{ClusterLine, ExtraLine},
     doctor::diagnose::bytes,
-    jobs::routes::JobRequest,
 };
 
 const EXAMPLES: &str = "\
@@ -51,12 +50,9 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let Arguments { files, metadata_only, .. } = arguments;
     let request = Request { parallel: arguments.parallel.map(usize::from), pin: arguments.pin, ..files.request() };
     let mut task = Task { metadata_only: *metadata_only, ..arguments.exclude.task(request) };
-    if let Some(name) = arguments.background.clone() {
+    if let Some(name) = &arguments.background {
         task.request.paths = files.all_paths()?;
-        let remedy = "name their directories, or start several jobs";
-        anyhow::ensure!(task.request.paths.len() <= PATHS_MAX, "a job takes at most {PATHS_MAX} paths; {remedy}");
-        println!("{}", files.node.post("/v1/jobs/add", &JobRequest { name, request: files.with_user(task) })?);
-        return Ok(());
+        return super::jobs::add(&files.node, name, &files.with_user(task));
     }
     let report = run_job((Verb::Warm, arguments.scope), files, &task, print_row)?;
     if *metadata_only {

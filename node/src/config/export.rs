@@ -127,6 +127,7 @@ const NETWORK_OPTIONS: &[&str] = &[
     "on_partition=",
     "readahead=",
     "prefetch=",
+    "fetch_written=",
     "quota=",
     "ttl=",
     "atime=",
@@ -190,6 +191,10 @@ impl ExportConfig {
         self.value_of("prefetch") != Some("off")
     }
 
+    pub(crate) fn fetches_written(&self) -> bool {
+        self.value_of("fetch_written") == Some("on")
+    }
+
     /// Whether `budget=` is for the whole cluster rather than for each node.
     pub(crate) fn has_cluster_budget(&self) -> bool {
         self.value_of("budget_scope") == Some("cluster")
@@ -204,6 +209,7 @@ impl ExportConfig {
             ("prefetch=", Feature::PrefetchOption),
             ("policy=read-mostly", Feature::ReadMostlyName),
             ("follow_clients=", Feature::ClientRules),
+            ("fetch_written=", Feature::FetchWritten),
         ];
         let has_rules = self.given.iter().any(|option| ClientRule::parse(option).is_some());
         let rules = has_rules.then_some(("NETWORK(OPTIONS)", Feature::ClientRules));
@@ -417,7 +423,7 @@ impl NetworkOptions {
             "connections" => self.connections = Some(number(value, 1, 16)?),
             "slots" => self.slots = number(value, 1, 128)?,
             "source_tls" => self.encrypted = is_first(key, value, ["on", "off"])?,
-            "prefetch" => drop(is_first(key, value, ["on", "off"])?),
+            "prefetch" | "fetch_written" => drop(is_first(key, value, ["on", "off"])?),
             "source_quotas" => drop(is_first(key, value, ["auto", "none"])?),
             "mountport" => self.mount_port = u16::try_from(number(value, 1, 65_535)?).ok(),
             "timeout" => {

@@ -1,6 +1,6 @@
 //! Joins the cluster at start-up, and takes the exports from its metadata store.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use forebay_cluster::{
@@ -14,7 +14,11 @@ use crate::{
     admin,
     config::{Config, ExportConfig, Interop},
     fleet::Fleet,
+    source::network::RemoteSources,
 };
+
+/// How often a node checks whether the upgrade of its cluster has been finalised.
+const FINALISED_POLL: Duration = Duration::from_secs(1);
 
 /// Becomes a member of the cluster, before anything is served.
 pub(super) async fn join(
@@ -41,6 +45,19 @@ pub(super) async fn join(
     let cluster = joined?;
     admin::upgrade::advertise(&cluster);
     Ok(cluster)
+}
+
+/// Bases the node's weight on the stores that it has opened: now, or once the upgrade is finalised.
+pub(super) async fn record_cache_size(cluster: &Arc<Cluster>, config: &Config, network: &RemoteSources) {
+    let bytes = network.cache().map_or(0, |cache| cache.stats().nvme.capacity).max(config.cache.ram);
+    if !cluster.set_cache_bytes(bytes).await {
+        let waiting = cluster.clone();
+        cluster.run(async move {
+            while !waiting.set_cache_bytes(bytes).await {
+                tokio::time::sleep(FINALISED_POLL).await;
+            }
+        });
+    }
 }
 
 /// Replaces the configured exports with the cluster's. If the cluster has none, proposes the configured ones first.

@@ -272,6 +272,7 @@ impl RemoteSources {
         };
         cached.share_files(&self.files);
         cached.set_prefetching(export.is_prefetching());
+        cached.set_fetching_written(export.fetches_written());
         cache.set_quota(export_number(&export.name), options.quota);
         let source = Arc::new(NetworkSource {
             export: export.name.clone(),
@@ -313,6 +314,7 @@ impl RemoteSources {
         source.has_cluster_budget.store(export.has_cluster_budget(), Ordering::Relaxed);
         source.cached.reconfigure(self.cached_options(now, source.is_derived));
         source.cached.set_prefetching(export.is_prefetching());
+        source.cached.set_fetching_written(export.fetches_written());
         if before.quota != now.quota {
             cache.set_quota(export_number(&export.name), now.quota);
         }

@@ -12,7 +12,12 @@
 //! read is one blocking system call, so threads are cheap, and the thread handoff is negligible for a chunk. A single
 //! thread appends to each log.
 
-use std::{collections::HashMap, ops::Range, sync::Arc, time::Duration};
+use std::{
+    collections::{HashMap, HashSet},
+    ops::{Range, RangeInclusive},
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use forebay_telemetry::metrics::Count;
@@ -20,6 +25,7 @@ use parking_lot::Mutex;
 
 mod compat;
 mod epochs;
+mod inherited;
 pub mod key;
 pub mod metrics;
 pub mod ram;
@@ -28,7 +34,9 @@ mod stores;
 #[cfg(test)]
 mod tests;
 mod unread;
+mod weight;
 
+use inherited::{Inherited, MARKER_INDEX};
 pub use key::{CHUNK_MAX, ChunkKey, Fill, Placement, Present, Removed, ResidentChunk, Tier};
 use metrics::CacheMetrics;
 use ram::{Evicted, Notice, Ram};
@@ -122,6 +130,7 @@ pub struct Stats {
 pub struct Cache {
     ram: Arc<Ram>,
     stores: Stores,
+    inherited: Arc<Inherited>,
     metrics: Arc<CacheMetrics>,
     forecaster: Mutex<Forecaster>,
     /// The bytes that clients have read.
@@ -162,14 +171,13 @@ impl Cache {
         metrics.ram.capacity.set(options.ram_bytes as f64);
         let queue_bytes = (options.queue_bytes / devices.max(1) as u64).max(options.queue_bytes.min(QUEUE_SHARE_MIN));
         let limits = Limits { queue_bytes, quotas: options.quotas.clone(), clock, retry };
-        let common = Common { limits, ram: Arc::new(Ram::new(options.ram_bytes, clock)), metrics };
+        let inherited = Arc::new(Inherited::new(options.ram_bytes));
+        let common = Common { limits, ram: Arc::new(Ram::new(options.ram_bytes, clock)), metrics, inherited };
         let (stores, errors) = open(&common);
         let forecaster = Mutex::new(Forecaster::new(Totals { seconds: clock(), ..Totals::default() }));
         let [served, bypassed] = [(); 2].map(|()| Count::new(::metrics::Counter::noop()));
-        (
-            Arc::new(Self { ram: common.ram, stores, metrics: common.metrics, forecaster, served, bypassed, clock }),
-            errors,
-        )
+        let Common { ram, metrics, inherited, .. } = common;
+        (Arc::new(Self { ram, stores, inherited, metrics, forecaster, served, bypassed, clock }), errors)
     }
 
     /// Like [`Cache::open`], with a custom store opener, clock and health check interval.
@@ -189,13 +197,20 @@ impl Cache {
 
     /// Returns the chunk if it is in RAM, without copying it.
     pub fn ram(&self, key: &ChunkKey) -> Option<Bytes> {
+        let key = &self.inherited.key(key);
         let bytes = self.read_ram(key)?;
         self.metrics.hits_ram.increment(1);
         Some(bytes)
     }
 
+    /// As [`Cache::ram`], but does not count as a read.
+    pub fn peek(&self, key: &ChunkKey) -> Option<Bytes> {
+        self.ram.peek(&self.inherited.key(key))
+    }
+
     /// Records that a client has received a prefetched chunk without looking it up.
     pub fn note_read(&self, key: &ChunkKey) {
+        let key = &self.inherited.key(key);
         if self.ram.is_unread(key) {
             self.read_ram(key);
         }
@@ -260,7 +275,7 @@ impl Cache {
     /// Records that `part` of a chunk in RAM is sent to a socket. A frequently sent chunk is moved to frozen pages,
     /// which can be sent without a copy.
     pub fn note_sent(&self, key: &ChunkKey, part: &[u8]) {
-        let Some(freeze) = self.ram.note_sent(*key, part) else { return };
+        let Some(freeze) = self.ram.note_sent(self.inherited.key(key), part) else { return };
         match tokio::runtime::Handle::try_current() {
             Ok(runtime) => drop(runtime.spawn_blocking(freeze)),
             Err(_) => freeze(),
@@ -269,6 +284,7 @@ impl Cache {
 
     /// Returns the chunk from RAM, or else reads it from the device and promotes it to RAM.
     pub async fn get(self: &Arc<Self>, key: &ChunkKey) -> Option<(Bytes, Tier)> {
+        let key = &self.inherited.key(key);
         let found = match self.read_ram(key) {
             Some(bytes) => Some((bytes, Tier::Ram)),
             // The read may have been shared with read-ahead.
@@ -297,6 +313,7 @@ impl Cache {
     /// Reads a small range of a chunk from the device, and does not promote the chunk. `None` if the chunk is in RAM, is
     /// missing, or must be read whole with [`Cache::get`].
     pub async fn get_part(&self, key: &ChunkKey, range: Range<usize>) -> Option<Bytes> {
+        let key = &self.inherited.key(key);
         if self.ram.contains(key) {
             return None;
         }
@@ -311,6 +328,7 @@ impl Cache {
 
     /// Reads a chunk from the device into RAM, ahead of a stream.
     pub async fn read_ahead(&self, key: &ChunkKey) {
+        let key = &self.inherited.key(key);
         let fill = if self.ram.is_full() { Fill::Stream } else { Fill::Read };
         if let Some((_, Tier::Nvme)) = self.get_from_stores(key, fill).await {
             self.metrics.hits_nvme.increment(1);
@@ -319,6 +337,7 @@ impl Cache {
 
     /// Returns the fastest tier that has the chunk, without any I/O.
     pub fn contains(&self, key: &ChunkKey) -> Option<Tier> {
+        let key = &self.inherited.key(key);
         if self.ram.contains(key) {
             return Some(Tier::Ram);
         }
@@ -354,6 +373,7 @@ impl Cache {
     ///
     /// The key must not have been used for different content.
     pub async fn admit(&self, key: ChunkKey, bytes: Bytes, placement: Placement, fill: Fill) {
+        let key = self.inherited.key(&key);
         if fill == Fill::Warm {
             // A chunk beyond the pin limit is reported when its file is pinned again.
             let _ = self.insert(key, bytes, placement).await;
@@ -383,6 +403,7 @@ impl Cache {
     /// # Errors
     /// The pin limit is reached. The chunk is cached, but not pinned.
     pub async fn insert(&self, key: ChunkKey, bytes: Bytes, placement: Placement) -> Result<(), PinLimit> {
+        let key = self.inherited.key(&key);
         if placement.durable && bytes.len() <= CHUNK_MAX {
             self.stores.all().await;
             if let Some(store) = self.stores.home(&key) {
@@ -397,6 +418,7 @@ impl Cache {
     /// Replaces a chunk's content after a write-through. On return RAM has the new content, and the old content is
     /// durably removed from the device. Costs a device sync if the device may have the old content.
     pub async fn replace_in_ram(&self, key: ChunkKey, bytes: Bytes, placement: Placement) {
+        let key = self.inherited.key(&key);
         for store in self.stores.all().await {
             store.replace_in_ram(key, bytes.clone(), placement).await;
         }
@@ -405,6 +427,7 @@ impl Cache {
 
     /// Removes a chunk. The removal is durable after the next [`Cache::flush`].
     pub async fn remove(&self, key: &ChunkKey) -> Removed {
+        let key = &self.inherited.key(key);
         let mut removed = self.ram.remove(key).map_or(Removed::default(), |bytes| Removed { chunks: 1, bytes });
         for store in self.stores.all().await {
             removed = std::cmp::max_by_key(removed, store.remove(key).await, |removed| removed.chunks);
@@ -423,7 +446,19 @@ impl Cache {
 
     /// Removes the stored chunks of a file's other versions, pinned or not.
     pub fn supersede(&self, file: u128, version: u64) {
+        let version = self.inherited.version(file, version);
         self.stores.running().for_each(|store| store.supersede(file, version));
+    }
+
+    /// Makes the cached chunks of version `from` of a file serve version `to` as well, which must have the same
+    /// content. `placement` is that of the file's chunks.
+    pub fn inherit(&self, file: u128, (from, to): (u64, u64), placement: Placement) {
+        let stored = self.inherited.version(file, from);
+        let store = self.stores.running().find(|store| store.has_version(file, stored));
+        if store.is_some() || self.ram.has_version(file, stored) {
+            let (marker, data) = self.inherited.insert(file, to, stored);
+            store.into_iter().for_each(|store| store.write_marker(marker, data.clone(), placement));
+        }
     }
 
     /// Pins or unpins a file's present and future chunks on the device. The setting survives restarts.
@@ -431,17 +466,46 @@ impl Cache {
     /// # Errors
     /// Pinning would exceed the limit, or there is no store. Nothing is changed.
     pub async fn pin_file(&self, file: u128, pinned: bool) -> Result<(), PinLimit> {
-        self.pin(file, pinned, None).await
+        self.pin(file, pinned.then_some(0), None).await
     }
 
-    async fn pin(&self, file: u128, pinned: bool, part: Option<&(dyn Fn(u32) -> bool + Sync)>) -> Result<(), PinLimit> {
+    /// As [`Cache::pin_file`], or with `part` as [`Cache::pin_part`]. A `label` other than 0 replaces the pin's label,
+    /// by which [`Cache::pinned_as`] finds it.
+    ///
+    /// # Errors
+    /// As [`Cache::pin_file`].
+    pub async fn pin_as(
+        &self,
+        file: u128,
+        label: u64,
+        part: Option<&(dyn Fn(u32) -> bool + Sync)>,
+    ) -> Result<(), PinLimit> {
+        self.pin(file, Some(label), part).await
+    }
+
+    /// The label of a file's pin; 0 if it has none.
+    pub fn pin_label(&self, file: u128) -> u64 {
+        self.stores.running().map(|store| store.pin_label(file)).max().unwrap_or(0)
+    }
+
+    /// The files whose pins have one of these labels.
+    pub async fn pinned_as(&self, labels: RangeInclusive<u64>) -> HashSet<u128> {
+        self.stores.all().await.into_iter().flat_map(|store| store.pinned_as(&labels)).collect()
+    }
+
+    async fn pin(
+        &self,
+        file: u128,
+        label: Option<u64>,
+        part: Option<&(dyn Fn(u32) -> bool + Sync)>,
+    ) -> Result<(), PinLimit> {
         let (stores, mut new) = (self.stores.all().await, Vec::new());
-        if pinned && stores.is_empty() {
+        if label.is_some() && stores.is_empty() {
             return Err(PinLimit { wanted: 0, pinned: 0, limit: 0 });
         }
         for store in stores {
             new.extend((!store.is_pinned(file)).then_some(store));
-            if let Err(limit) = store.pin_chunks(file, pinned, part).await {
+            if let Err(limit) = store.pin_chunks(file, label, part).await {
                 for store in new {
                     store.pin_file(file, false).await?;
                 }
@@ -456,7 +520,7 @@ impl Cache {
     /// # Errors
     /// As [`Cache::pin_file`].
     pub async fn pin_part(&self, file: u128, part: &(dyn Fn(u32) -> bool + Sync)) -> Result<(), PinLimit> {
-        self.pin(file, true, Some(part)).await
+        self.pin(file, Some(0), Some(part)).await
     }
 
     /// Whether the file's pin is from [`Cache::pin_part`]. Its other chunks should then not be written to the device.
@@ -466,6 +530,7 @@ impl Cache {
 
     /// Queues a chunk for the device if it is only in RAM. Either way it then counts as reused.
     pub async fn persist(&self, key: ChunkKey, placement: Placement) {
+        let key = self.inherited.key(&key);
         if !self.stores.is_empty()
             && !self.stores.running().any(|store| store.protect(&key))
             && let Some(bytes) = self.ram.peek(&key)
@@ -489,12 +554,14 @@ impl Cache {
 
     /// The cached chunks of one file version, in index order.
     pub fn file_presence(&self, file: u128, version: u64) -> impl Iterator<Item = Present> {
+        let version = self.inherited.version(file, version);
         let stored = self.stores.running().flat_map(|store| store.of_file(file, version));
         let mut found: std::collections::BTreeMap<u32, Present> =
             stored.map(|present| (present.index, present)).collect();
         for (index, length) in self.ram.of_file(file, version) {
             found.insert(index, Present { index, tier: Tier::Ram, length });
         }
+        found.remove(&MARKER_INDEX);
         found.into_values()
     }
 

@@ -22,17 +22,9 @@ use super::{
     unread::Unread,
 };
 
+pub use super::weight::weight_of;
 #[doc(hidden)]
 pub use crate::compat::ram::*;
-
-/// Bookkeeping overhead of an entry in bytes: its slots in two maps.
-const ENTRY_OVERHEAD: u64 = 256;
-
-/// Estimates the memory that a chunk of `length` bytes uses. Its buffer is slightly longer than the data, and the
-/// allocator rounds that up. Measured with mimalloc: a factor of 1.17 for 1 MiB chunks.
-pub const fn weight_of(length: u64) -> u64 {
-    length + length / 6 + ENTRY_OVERHEAD
-}
 
 /// Minimum shard size. A shard must hold many 1 MiB chunks, or eviction would be close to random.
 const SHARD_MIN: u64 = 256 << 20;
@@ -105,6 +97,14 @@ type Versions = Vec<(u64, u32)>;
 #[must_use = "pass this to `finish_eviction` to update the files' chunk lists"]
 pub struct Evicted(Vec<(ChunkKey, Entry)>);
 
+/// The memory of the stores' indexes.
+#[derive(Default)]
+struct Overheads {
+    by_store: HashMap<usize, u64>,
+    /// The part of the tier's capacity that they have taken.
+    taken: u64,
+}
+
 /// The RAM tier.
 pub struct Ram {
     cache: Cache<ChunkKey, Entry, Weight, DefaultHashBuilder, Collect>,
@@ -115,8 +115,7 @@ pub struct Ram {
     freezing: Arc<Semaphore>,
     /// Locked after a shard of `files`.
     unread: Mutex<Unread>,
-    /// The memory of each store's index, and the part of the capacity that those have taken.
-    overheads: Mutex<(HashMap<usize, u64>, u64)>,
+    overheads: Mutex<Overheads>,
     pub(crate) epochs: Epochs,
 }
 
@@ -228,7 +227,7 @@ impl Ram {
 
     /// Sets the memory that one store's index takes from the capacity.
     pub(crate) fn set_overhead(&self, store: usize, bytes: u64) {
-        let (by_store, taken) = &mut *self.overheads.lock();
+        let Overheads { by_store, taken } = &mut *self.overheads.lock();
         by_store.insert(store, bytes);
         let wanted = by_store.values().sum::<u64>().min(self.capacity / 4 * 3);
         if wanted.abs_diff(*taken) < (self.capacity / OVERHEAD_STEPS).max(OVERHEAD_STEP_MIN) {
@@ -383,6 +382,10 @@ impl Ram {
             })
             .chain(unread.map(|(key, length)| (key.index, length as u32)))
             .collect()
+    }
+
+    pub(crate) fn has_version(&self, file: u128, version: u64) -> bool {
+        self.files(file).lock().get(&file).is_some_and(|chunks| chunks.iter().any(|(listed, _)| *listed == version))
     }
 
     /// All cached chunks.

@@ -16,6 +16,7 @@ use tokio::sync::watch;
 
 use crate::{
     ChunkKey, OpenError, StoreOptions,
+    inherited::Inherited,
     metrics::{CacheMetrics, Row},
     ram::Ram,
     store::{
@@ -49,6 +50,7 @@ pub(crate) struct Common {
     pub(crate) limits: Limits,
     pub(crate) ram: Arc<Ram>,
     pub(crate) metrics: Arc<CacheMetrics>,
+    pub(crate) inherited: Arc<Inherited>,
 }
 
 /// A store whose device is being opened or recovered. Its events say whether recovery has ended.
@@ -139,12 +141,14 @@ impl Stores {
             }
             Ok(opened)
         });
-        let (started, quotas, Common { limits, ram, metrics }) = (slot.clone(), self.quotas.clone(), common.clone());
+        let (started, quotas, Common { limits, ram, metrics, inherited }) =
+            (slot.clone(), self.quotas.clone(), common.clone());
         let failed = sender.clone();
         let recover = move || {
             let limits = Limits { quotas: HashMap::new(), ..limits };
             let result = Store::start(opener, limits, ram, metrics.clone()).map(|(store, writer)| {
                 *started.writer.lock() = Some(writer);
+                store.restore_markers(&inherited);
                 let quotas = quotas.lock();
                 let _ = started.store.set(store);
                 quotas.apply_all(&started);
@@ -211,6 +215,9 @@ impl Stores {
 
     /// The running stores in a chunk's order, which all versions of the chunk share.
     pub(crate) fn in_order(&self, key: &ChunkKey) -> Vec<&Arc<Store>> {
+        if self.slots.len() == 1 {
+            return self.running().collect();
+        }
         let distance = |slot: &Slot| {
             let (size, seed) = slot.identity.get().copied().unwrap_or_default();
             let uniform = ((ChunkKey { version: 0, ..*key }.digest(seed) >> 11) + 1) as f64 / (1_u64 << 53) as f64;

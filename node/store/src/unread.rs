@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::{ChunkKey, Fill, Placement};
+use crate::{ChunkKey, Fill, Placement, weight::weight_of};
 
 /// An unread chunk gives way to a new one after this many seconds.
 const TIMEOUT_SECONDS: u64 = 10;
@@ -23,9 +23,8 @@ pub(crate) struct Waiting {
 }
 
 impl Waiting {
-    /// Its memory: the allocator rounds the buffer up, and it has slots in two maps.
     fn weight(&self) -> u64 {
-        self.bytes.len() as u64 / 6 * 7 + 256
+        weight_of(self.bytes.len() as u64)
     }
 }
 
@@ -110,7 +109,7 @@ mod tests {
 
     #[test]
     fn streams_displace_guesses_and_only_old_chunks_give_way_to_their_like() {
-        let mut unread = Unread::new(30 * (1000 / 6 * 7 + 256));
+        let mut unread = Unread::new(30 * weight_of(1000));
         assert_eq!(fill_up(&mut unread, 1, Fill::Guess, 0), 21);
         assert_eq!(fill_up(&mut unread, 2, Fill::Stream, 1), 21);
         assert_eq!([1, 2].map(|file| unread.of_file(file).len()), [9, 21]);

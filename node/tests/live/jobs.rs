@@ -171,3 +171,45 @@ fn pin_finds_new_files_and_its_record_follows_unpin_and_the_export() {
     run(&farm, follower, &["export", "rm", "/tree"]);
     assert_eq!(run(&farm, 0, &["pin", "--list"]), "no pins\n");
 }
+
+#[test]
+fn pin_releases_files_that_were_replaced_or_deleted_also_before_a_restart() {
+    let files = [("set/replaced", 8 * MIB), ("set/deleted", 4 * MIB), ("set/kept", 2 * MIB), ("other", MIB)];
+    let mut farm = cluster("no_root_squash", 110, &files.map(|(name, size)| (name.into(), size)));
+    let (set, pinned) = (farm.home.path().join("tree/set"), |farm: &Farm| pinned_mib(farm).iter().sum::<u64>());
+    run(&farm, 0, &["pin", "/tree/set", "/tree/other"]);
+    assert_eq!(pinned(&farm), 15);
+    fs::File::create(set.join("new")).unwrap().set_len(16 * MIB).unwrap();
+    fs::rename(set.join("new"), set.join("replaced")).unwrap();
+    fs::remove_file(set.join("deleted")).unwrap();
+    farm.kill(1);
+    start(&mut farm, 1, 110);
+    farm.wait_for_ring();
+    farm.wait("the pin has followed the ring", || pinned(&farm) == 19);
+    fs::remove_dir_all(set).unwrap();
+    let text = output_text(&forebay(farm.admin(2), None, &["unpin", "/tree/set/"]));
+    farm.wait(&format!("only the other file is pinned: {text}"), || pinned(&farm) == 1);
+}
+
+#[test]
+fn long_list_runs_as_one_background_job_in_parts() {
+    let files: Vec<_> = (0..1_100).map(|number| (format!("{}/{number}", number % 7), 0)).collect();
+    let farm = cluster("no_root_squash", 110, &files);
+    let listed = farm.home.path().join("list");
+    fs::write(&listed, files.iter().map(|(name, _)| format!("/tree/{name}\n")).collect::<String>()).unwrap();
+    run(&farm, 0, &["warm", "--files-from", listed.to_str().unwrap(), "--background", "shot"]);
+    assert!(run(&farm, 1, &["jobs", "wait", "shot"]).contains("1100 files"));
+    assert_eq!(run(&farm, 1, &["jobs", "rm", "shot"]), "job shot removed\n");
+    assert_eq!(run(&farm, 2, &["jobs"]), "no jobs\n");
+}
+
+#[test]
+fn weight_counts_only_the_stores_that_were_opened() {
+    let mut farm = Farm::new(3);
+    let absent = format!("--cache={}", farm.home.path().join("not/mounted").display());
+    (0..3).for_each(|node| farm.start_with(node, &[absent.clone(), "--cache-size=1TiB".into()]));
+    farm.wait_for_ring();
+    let list: Value = serde_json::from_str(&run(&farm, 0, &["node", "list", "--json"])).unwrap();
+    let weights: Vec<_> = list["nodes"].as_array().unwrap().iter().map(|node| node["weight"].as_u64()).collect();
+    assert_eq!(weights, [Some(16); 3], "{list}");
+}

@@ -355,3 +355,34 @@ async fn calls_errors_and_bytes_are_counted() {
     assert!(snapshot.up && snapshot.kind(Kind::Read).rtt > Duration::ZERO);
     eventually("four connections", || bench.source.counters().snapshot().connections == 4).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn relink_reports_the_file_in_the_same_round_trip_and_outlives_a_stale_one() {
+    use forebay_vfs::remote::relink::Relink;
+    let bench = Bench::new().await;
+    std::fs::create_dir(bench.lab.path("dir")).unwrap();
+    ["f", "other"].into_iter().for_each(|name| std::fs::write(bench.lab.path(name), b"data").unwrap());
+    let (root, by, source) = (bench.root().await, user(0), &bench.source);
+    let find =
+        async |it| source.lookup_attributes(&by, &name(root, it), LookupOptions::default()).await.unwrap().object;
+    let (file, dir) = (find("f").await.unwrap(), find("dir").await.unwrap().id);
+    let mut change = file.attributes.change;
+    for (how, links) in [
+        (Relink::Link { to: (&root, b"g") }, Some(2)),
+        (Relink::Rename { from: (&root, b"g"), to: (&root, b"h"), is_proven: true }, Some(2)),
+        (Relink::Rename { from: (&root, b"h"), to: (&dir, b"h"), is_proven: true }, Some(2)),
+        (Relink::Remove { from: (&dir, b"h"), is_proven: true }, Some(1)),
+    ] {
+        let before = source.counters().snapshot().round_trips;
+        let done = source.relink(&by, &file.id, how).await.unwrap();
+        assert_eq!(source.counters().snapshot().round_trips, before + 1, "{how:?}");
+        assert!(done.directories.0.attributes.is_some() && done.directories.1.attributes.is_some(), "{how:?}");
+        let wcc = done.file.unwrap();
+        assert_eq!((wcc.before, Some(wcc.attributes.links)), (Some(change), links), "{how:?}");
+        change = wcc.attributes.change;
+    }
+    source.relink(&by, &file.id, Relink::Remove { from: (&root, b"f"), is_proven: true }).await.unwrap();
+    let how = Relink::Rename { from: (&root, b"other"), to: (&root, b"f"), is_proven: false };
+    source.relink(&by, &file.id, how).await.unwrap();
+    assert_eq!((find("f").await.is_ok(), find("other").await.unwrap_err()), (true, ENOENT));
+}

@@ -9,6 +9,8 @@
 //! * A payload in a reply does not share a much larger allocation, because the cache retains it and accounts only for
 //!   its length.
 
+pub mod relink;
+
 use std::{fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
@@ -16,6 +18,7 @@ use bytes::Bytes;
 use forebay_proto::cluster::{FileKey, NodeId};
 use serde::{Deserialize, Serialize};
 
+use self::relink::{Relink, Relinked};
 use super::{
     AccessMask, Credentials, FileAttributes, NewObject, ObjectId, SeekWhat, SetAttributes, SourceError,
     SpaceAttributes, XattrSet,
@@ -458,6 +461,12 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
         to: (&ObjectId, &[u8]),
     ) -> Result<(DirectoryChange, DirectoryChange), SourceError> {
         self.rename(ctx, from, to).await
+    }
+
+    /// Links, removes or renames what the caller takes for the regular file `file`, and reports that file's attributes
+    /// if that needs no further round trip.
+    async fn relink(&self, ctx: &RequestContext, file: &ObjectId, how: Relink<'_>) -> Result<Relinked, SourceError> {
+        how.send(self, ctx, file).await
     }
 
     /// The target of a symbolic link.

@@ -195,6 +195,10 @@ impl AttributeCache {
             return;
         }
         let owned_since = self.context.ownership.owned_since(file.cluster_key());
+        state.check_heir_since(owned_since);
+        if state.is_heir() {
+            return;
+        }
         if owned_since.is_some_and(|since| state.asked.is_none_or(|validated_at| validated_at < since))
             || state.requested_at().is_some_and(|at| self.horizons.is_mutated_since(&state.attributes, at))
             || state.may_hide_change() && self.is_expired(state)

@@ -7,7 +7,7 @@ use std::{ops::Range, sync::Arc, time::Instant};
 use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_coherence::{
-    Expiry,
+    Expiry, Inheritance,
     coherence::Route,
     messages::{FileRequest, Message, Response},
 };
@@ -122,6 +122,10 @@ impl Ownership for ClusterContext {
 
     async fn expire_peers(&self, scopes: &[Expiry]) {
         self.coherence().expire_peers(self.source.name(), scopes).await;
+    }
+
+    async fn announce_inheritances(&self, confirmed: &[Inheritance]) {
+        self.coherence().announce_inheritances(self.source.name(), confirmed).await;
     }
 
     async fn request_repair(&self, key: FileKey) -> bool {

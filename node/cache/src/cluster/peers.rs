@@ -48,15 +48,15 @@ fn to_peer_fetch(fetched: Result<Fetched, PeerError>) -> PeerFetch {
     }
 }
 
+async fn send(peers: &Peers, to: NodeId, epoch: u64, fetch: Option<Fetch>) -> PeerFetch {
+    let (Some(peer), Some(fetch)) = (peers.peer(to), fetch) else { return PeerFetch::Gone };
+    to_peer_fetch(trace::client_span("fetch chunk", to.0, peer.fetch(RingEpoch(epoch), fetch, FETCH_TIMEOUT)).await)
+}
+
 #[async_trait]
 impl ChunkPeers for Peers {
     async fn fetch(&self, from: NodeId, epoch: u64, key: ChunkKey, length: u64, is_readahead: bool) -> PeerFetch {
-        let (Some(peer), Some(fetch)) = (self.peer(from), whole_chunk(key, length, is_readahead)) else {
-            return PeerFetch::Gone;
-        };
-        to_peer_fetch(
-            trace::client_span("fetch chunk", from.0, peer.fetch(RingEpoch(epoch), fetch, FETCH_TIMEOUT)).await,
-        )
+        send(self, from, epoch, whole_chunk(key, length, is_readahead)).await
     }
 
     async fn want(&self, from: NodeId, epoch: u64, request: ChunkRequest) -> PeerFetch {
@@ -73,10 +73,7 @@ impl ChunkPeers for Peers {
     async fn fetch_part(&self, from: NodeId, epoch: u64, key: ChunkKey, range: Range<u32>) -> PeerFetch {
         let range = ChunkRange::new(range.start, range.end - range.start);
         let fetch = whole_chunk(key, 1, false).zip(range).map(|(fetch, range)| Fetch { range, ..fetch });
-        let (Some(peer), Some(fetch)) = (self.peer(from), fetch) else { return PeerFetch::Gone };
-        to_peer_fetch(
-            trace::client_span("fetch chunk", from.0, peer.fetch(RingEpoch(epoch), fetch, FETCH_TIMEOUT)).await,
-        )
+        send(self, from, epoch, fetch).await
     }
 
     fn usual_time(&self, node: NodeId) -> Option<Duration> {

@@ -19,7 +19,7 @@ use forebay_coherence::{
     SourceVersion,
     coherence::{Coherence, ExportCache, PendingGrant, Route},
     intent::WriteIntent,
-    messages::{FileRequest, LookupReply, NameResolution, Response, TARGETS_MAX},
+    messages::{FileRequest, LookupReply, Response, TARGETS_MAX},
     shared_intent::SharedIntents,
 };
 use forebay_meta::state::{FileKey, NodeId};
@@ -31,11 +31,15 @@ use forebay_vfs::{
         AttributeSource, Committed, CreateResult, DataRead, DirectoryChange, Health, LookupOptions, LookupResult,
         LookupTarget, ObjectInfo, OpenPin, Page, PageEntry, Purpose, RemoteSource, RequestContext, SourceLoad, WccData,
         Written,
+        relink::{Relink, Relinked},
     },
 };
 
+use self::intents::end_all;
 use super::replies::{lookup_result, origin_of};
 use crate::policy::{changed_within, version_of};
+
+mod intents;
 
 type Result<T, E = SourceError> = std::result::Result<T, E>;
 
@@ -313,117 +317,6 @@ impl ClusterSource {
             self.coherence.wait_to_retry().await;
         }
     }
-
-    /// Acquires a write intent for an object and for `names` in it. The local cache must already know of the mutation.
-    async fn intent(&self, object: &ObjectId, names: Vec<Bytes>) -> Result<WriteIntent> {
-        let cache_knows = true;
-        self.coherence.acquire_intent(&self.name, (object, self.key(object)?), names, cache_knows).await
-    }
-
-    /// Acquires a write intent for the object that a name resolves to, according to `resolved` or else to the source.
-    async fn intent_for_name(
-        &self,
-        ctx: &RequestContext,
-        dir: &ObjectId,
-        name: &[u8],
-        resolved: Option<NameResolution>,
-    ) -> Result<Option<WriteIntent>> {
-        let object = match resolved {
-            Some(NameResolution::Object(resolved)) => Some(resolved),
-            Some(NameResolution::Missing) => None,
-            Some(NameResolution::Unknown) | None => {
-                let target = LookupTarget::Name(*dir, Bytes::copy_from_slice(name));
-                // If the name does not resolve, the mutation itself gets the error.
-                self.direct
-                    .lookup_attributes(ctx, &target, LookupOptions::default())
-                    .await?
-                    .object
-                    .ok()
-                    .map(|info| info.id)
-            }
-        };
-        let Some(object) = object else { return Ok(None) };
-        // The local cache knows only of the mutation of the directory.
-        let (key, cache_knows) = (self.key(&object)?, false);
-        self.coherence.acquire_intent(&self.name, (&object, key), Vec::new(), cache_knows).await.map(Some)
-    }
-
-    async fn link_intents(&self, file: &ObjectId, dir: &ObjectId, name: &[u8]) -> Result<Vec<WriteIntent>> {
-        let dir_intent = self.intent(dir, vec![Bytes::copy_from_slice(name)]).await?;
-        Ok(vec![dir_intent, self.intent(file, Vec::new()).await?])
-    }
-
-    /// Acquires write intents for the directory and for the object that the name resolves to.
-    async fn remove_intents(&self, ctx: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<Vec<WriteIntent>> {
-        let dir_intent = self.intent(dir, vec![Bytes::copy_from_slice(name)]).await?;
-        let file_intent = self.intent_for_name(ctx, dir, name, dir_intent.names.first().copied()).await?;
-        Ok([Some(dir_intent), file_intent].into_iter().flatten().collect())
-    }
-
-    /// Acquires write intents for both directories and for the objects that the names resolve to.
-    async fn rename_intents(
-        &self,
-        ctx: &RequestContext,
-        (from, old): (&ObjectId, &[u8]),
-        (to, new): (&ObjectId, &[u8]),
-    ) -> Result<Vec<WriteIntent>> {
-        let (old_name, new_name) = (Bytes::copy_from_slice(old), Bytes::copy_from_slice(new));
-        let mut intents = Vec::with_capacity(4);
-        let (old_target, new_target);
-        if from == to {
-            let names = if old == new { vec![old_name] } else { vec![old_name, new_name] };
-            let intent = self.intent(from, names).await?;
-            (old_target, new_target) = (intent.names.first().copied(), intent.names.last().copied());
-            intents.push(intent);
-        } else {
-            // All nodes acquire in key order, so that two renames cannot deadlock.
-            let (first, second) = ((from, old_name, true), (to, new_name, false));
-            let in_order = self.key(from)? < self.key(to)?;
-            let (first, second) = if in_order { (first, second) } else { (second, first) };
-            let mut resolved = [None, None];
-            for (dir, name, is_old) in [first, second] {
-                let intent = self.intent(dir, vec![name]).await?;
-                resolved[usize::from(!is_old)] = intent.names.first().copied();
-                intents.push(intent);
-            }
-            [old_target, new_target] = resolved;
-        }
-        intents.extend(self.intent_for_name(ctx, from, old, old_target).await?);
-        intents.extend(self.intent_for_name(ctx, to, new, new_target).await?);
-        Ok(intents)
-    }
-
-    /// Runs a mutation of one object under a write intent.
-    async fn mutate<T>(
-        &self,
-        object: &ObjectId,
-        mutation: impl Future<Output = Result<T>> + Send,
-        after: impl FnOnce(&T) -> Option<FileAttributes>,
-    ) -> Result<T> {
-        let intent = self.intent(object, Vec::new()).await?;
-        let reply = mutation.await;
-        let attributes = reply.as_ref().ok().and_then(after);
-        // Released before the reply, because an OPEN that truncates the file may be granted a delegation next.
-        intent.release(attributes.as_ref()).await;
-        reply
-    }
-
-    /// Runs a mutation that creates a name, under a write intent for the directory and that name.
-    async fn mutate_name<T>(
-        &self,
-        dir: &ObjectId,
-        name: &[u8],
-        mutation: impl Future<Output = Result<T>> + Send,
-    ) -> Result<T> {
-        let intent = self.intent(dir, vec![Bytes::copy_from_slice(name)]).await?;
-        let reply = mutation.await;
-        intent.end().await;
-        reply
-    }
-}
-
-async fn end_all(intents: impl IntoIterator<Item = WriteIntent>) {
-    futures_util::future::join_all(intents.into_iter().map(WriteIntent::end)).await;
 }
 
 #[async_trait]
@@ -565,7 +458,11 @@ impl RemoteSource for ClusterSource {
     }
 
     async fn set_attributes(&self, ctx: &RequestContext, file: &ObjectId, set: &SetAttributes) -> Result<WccData> {
-        self.mutate(file, self.direct.set_attributes(ctx, file, set), |reply| Some(reply.attributes.clone())).await
+        let mutation = self.direct.set_attributes(ctx, file, set);
+        match crate::inheritance::leaves_data(set) {
+            true => self.mutate_attributes(file, mutation).await,
+            false => self.mutate(file, mutation, |reply| Some(reply.attributes.clone())).await,
+        }
     }
 
     async fn create(
@@ -643,6 +540,30 @@ impl RemoteSource for ClusterSource {
         let intents = self.coherence.retry_on_ring_change(|| self.rename_intents(ctx, from, to)).await?;
         let reply = self.direct.rename_existing(ctx, object, from, to).await;
         end_all(intents).await;
+        reply
+    }
+
+    async fn relink(&self, ctx: &RequestContext, file: &ObjectId, how: Relink<'_>) -> Result<Relinked> {
+        let intents = match how {
+            Relink::Link { to } => self.coherence.retry_on_ring_change(|| self.link_intents(file, to.0, to.1)).await?,
+            Relink::Remove { from, .. } => {
+                self.coherence.retry_on_ring_change(|| self.remove_intents(ctx, from.0, from.1)).await?
+            }
+            Relink::Rename { from, to, .. } => {
+                self.coherence.retry_on_ring_change(|| self.rename_intents(ctx, from, to)).await?
+            }
+            _ => return how.send(self, ctx, file).await,
+        };
+        let reply = self.direct.relink(ctx, file, how).await;
+        let wcc = reply.as_ref().ok().and_then(|reply| reply.file.as_ref());
+        let end = |intent: WriteIntent| async move {
+            match wcc.filter(|_| intent.object() == file) {
+                Some(wcc) if intent.may_end_later() => drop(tokio::spawn(self.release_unchanged(intent, wcc))),
+                Some(wcc) => self.release_unchanged(intent, wcc).await,
+                None => intent.end().await,
+            }
+        };
+        futures_util::future::join_all(intents.into_iter().map(end)).await;
         reply
     }
 
@@ -732,13 +653,11 @@ impl RemoteSource for ClusterSource {
         value: &Bytes,
         how: XattrSet,
     ) -> Result<WccData> {
-        let mutation = self.direct.xattr_set(ctx, file, name, value, how);
-        self.mutate(file, mutation, |reply| Some(reply.attributes.clone())).await
+        self.mutate_attributes(file, self.direct.xattr_set(ctx, file, name, value, how)).await
     }
 
     async fn xattr_remove(&self, ctx: &RequestContext, file: &ObjectId, name: &[u8]) -> Result<WccData> {
-        let mutation = self.direct.xattr_remove(ctx, file, name);
-        self.mutate(file, mutation, |reply| Some(reply.attributes.clone())).await
+        self.mutate_attributes(file, self.direct.xattr_remove(ctx, file, name)).await
     }
 
     fn acl_model(&self) -> Option<AclModel> {
@@ -754,7 +673,7 @@ impl RemoteSource for ClusterSource {
     }
 
     async fn set_acl(&self, ctx: &RequestContext, object: &ObjectId, acl: &Acl) -> Result<WccData> {
-        self.mutate(object, self.direct.set_acl(ctx, object, acl), |reply| Some(reply.attributes.clone())).await
+        self.mutate_attributes(object, self.direct.set_acl(ctx, object, acl)).await
     }
 
     async fn clone_range(

@@ -59,6 +59,10 @@ impl DataCache {
         }
         let (fetched, to_cache) =
             match self.context.ownership.fetch_from_owner(ctx, &chunk, &self.context.counters).await {
+                // No client of this node is waiting for it.
+                OwnerFetch::Data { bytes, .. } if target.intent == Intent::Written => {
+                    (Ok(Fetched { bytes, matches: true, origin: ChunkOrigin::Peer }), None)
+                }
                 OwnerFetch::Data { bytes, is_repeated } => {
                     let is_hot =
                         || is_repeated && !self.cache.is_partly_pinned(chunk.key.file) && self.cache.has_spare_room();

@@ -20,7 +20,7 @@ use forebay_vfs::{
     Credentials, FileAttributes, SourceError,
     remote::{Data, Purpose, RequestContext},
 };
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
 
 use self::{atime::AtimeTracker, fetch_permit::FetchPermit, fill::Fetched, parts::Touches};
 pub(crate) use self::{
@@ -34,8 +34,8 @@ use crate::{
     context::Context,
     file::{CachedFile, ChunkOrigin, Freshness, ReplyOrigin, RequestStamp, Validated},
     for_client,
-    ledger::Item,
     policy::version_of,
+    prefetch::ledger::Item,
     single_flight::{Flight, SingleFlight},
     version::Version,
 };
@@ -80,6 +80,8 @@ pub(crate) struct ChunkTarget {
 pub(crate) enum Intent {
     /// For a client. Only such bytes count as served.
     Read,
+    /// For a file that a client has written. A full store admits the chunk like one that was read once.
+    Written,
     Warm,
     /// As `Warm`, and this node's NVMe store must hold the chunk even if a peer owns it.
     Pin,
@@ -205,9 +207,12 @@ impl DataCache {
         }
     }
 
-    /// A small file's data for a peer, if it is in RAM.
-    pub(crate) fn pass_small(&self, file: &CachedFile, version_id: u64, size: u64) -> Option<Bytes> {
-        let data = self.whole_in_ram(file, version_id, 0, size)?;
+    /// A small file's data for a peer, if it is in RAM. A prefetch does not count as a read of it.
+    pub(crate) fn pass_small(&self, file: &CachedFile, (version_id, size): (u64, u64), fill: Fill) -> Option<Bytes> {
+        let data = match fill {
+            Fill::Guess => self.cache.peek(&chunk_key(file, version_id, 0)?).filter(|it| it.len() as u64 == size)?,
+            _ => self.whole_in_ram(file, version_id, 0, size)?,
+        };
         if let Some(origin) = self.take_unread(file, 0) {
             self.count_passed(origin, size);
         }
@@ -449,17 +454,18 @@ impl DataCache {
         user: &Credentials,
         file: &Arc<CachedFile>,
         (index, intent): (u64, Intent),
-        guard: OwnedSemaphorePermit,
+        guard: impl Send + 'static,
     ) -> Result<WarmChunk, SourceError> {
-        let target =
-            ChunkTarget { intent, fill: Fill::Warm, ..self.target(file, index).ok_or(SourceError::Unavailable)? };
+        let fill = if intent == Intent::Written { Fill::Read } else { Fill::Warm };
+        let target = ChunkTarget { intent, fill, ..self.target(file, index).ok_or(SourceError::Unavailable)? };
         if self.cache.contains(&target.key).is_some() {
             if intent == Intent::Pin && file.state().version.is_stable() {
                 self.cache.persist(target.key, self.placement(true)).await;
             }
             return Ok(WarmChunk::Present(target.length));
         }
-        let bytes = self.fetch(for_client(user), file, target, guard).0.await?.bytes;
+        let ctx = if intent == Intent::Written { crate::speculative(user) } else { for_client(user) };
+        let bytes = self.fetch(ctx, file, target, guard).0.await?.bytes;
         Ok(WarmChunk::Fetched(bytes.len() as u64))
     }
 
@@ -494,7 +500,8 @@ impl DataCache {
     }
 
     pub(crate) async fn insert_chunk(&self, key: ChunkKey, bytes: Bytes, placement: Placement, fill: Fill) {
-        if fill == Fill::Read {
+        // A copy of a peer's chunk stays in RAM, and has cost the source nothing.
+        if fill == Fill::Read && placement.durable {
             self.context.ledger.record_demand(bytes.len() as u64);
         }
         self.cache.admit(key, bytes, placement, fill).await;
@@ -522,7 +529,8 @@ impl DataCache {
         if let Some((key, durable)) = self.cache_slot(file, attributes, stamp, 0, length) {
             file.state().set_unread(0);
             if matches!(stamp.origin, ReplyOrigin::Owner { .. }) {
-                file.state().set_unread_origin(0, ChunkOrigin::Peer);
+                let origin = if fill == Fill::Guess { ChunkOrigin::PeerGuess } else { ChunkOrigin::Peer };
+                file.state().set_unread_origin(0, origin);
                 self.context.counters.peer_bytes.increment(length);
             }
             self.insert_chunk(key, data.bytes.clone(), self.placement(durable), fill).await;

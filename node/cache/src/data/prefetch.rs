@@ -15,8 +15,8 @@ use super::{ChunkTarget, DataCache, PART_MAX};
 use crate::{
     CHUNK,
     file::{CachedFile, ChunkOrigin},
-    ledger::{Cost, Item, Mechanism, QUEUE_TIMEOUT, data_cost},
-    readahead::Extent,
+    prefetch::ledger::{Cost, Item, Mechanism, QUEUE_TIMEOUT, data_cost},
+    prefetch::readahead::Extent,
     speculative,
 };
 
@@ -34,7 +34,7 @@ impl DataCache {
     /// cached, and for other streams.
     fn readahead_max(&self) -> u64 {
         let limit = if self.context.is_prefetching() { self.context.options().readahead / CHUNK } else { 0 };
-        limit.min((self.readahead_limit as u64 * 3 / 4).max(crate::readahead::WINDOW_MIN))
+        limit.min((self.readahead_limit as u64 * 3 / 4).max(crate::prefetch::readahead::WINDOW_MIN))
     }
 
     /// Records a read and its user, and starts read-ahead if the read continues a stream. Returns whether it is an
@@ -199,12 +199,24 @@ impl DataCache {
         }
     }
 
+    /// Shows a small file's owner that a client uses what this node has prefetched from it, by reading one byte. A full
+    /// store takes the file only then.
+    fn report_first_read(&self, file: &CachedFile) {
+        if let Some(target) = self.target(file, 0) {
+            let context = self.context.clone();
+            tokio::spawn(async move { context.ownership.fetch_part(target.key, 0..1, &context.counters).await });
+        }
+    }
+
     /// Records a read of a chunk. Returns its origin if it is the first read of a prefetched one.
     pub(super) fn take_unread(&self, file: &CachedFile, index: u32) -> Option<ChunkOrigin> {
         let origin = file.state().take_unread_origin(index)?;
         if origin == ChunkOrigin::Widened {
             self.context.ledger.record_widening_use();
             return None;
+        }
+        if origin == ChunkOrigin::PeerGuess {
+            self.report_first_read(file);
         }
         self.context.ledger.record_use([Item::Chunk(file.key().into(), index)]);
         Some(origin)

@@ -13,6 +13,8 @@ pub(crate) enum ChunkOrigin {
     Source,
     /// Its bytes count as served on arrival, because the peer counts whole chunks too.
     Peer,
+    /// As `Peer`, for a small file that was prefetched. Its owner must learn of the first read.
+    PeerGuess,
     /// A small part of it has been read, and the next read is a cache hit.
     Widened,
 }

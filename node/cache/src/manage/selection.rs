@@ -47,6 +47,8 @@ pub struct Exclusions {
     relative: GlobSet,
     absolute: GlobSet,
     files: GlobSet,
+    /// A hash of the globs that keep a walk from seeing files, if there are any.
+    pub(super) digest: Option<u64>,
 }
 
 impl Exclusions {
@@ -62,7 +64,8 @@ impl Exclusions {
             let set = if glob.starts_with('/') { &mut absolute } else { &mut relative };
             set.add(GlobBuilder::new(&text).literal_separator(true).build()?);
         }
-        Ok(Self { relative: relative.build()?, absolute: absolute.build()?, files: GlobSet::empty() })
+        let digest = (!globs.is_empty()).then(|| xxhash_rust::xxh3::xxh3_64(globs.join("\0").as_bytes()));
+        Ok(Self { relative: relative.build()?, absolute: absolute.build()?, files: GlobSet::empty(), digest })
     }
 
     /// Also skips the files, but not the directories, whose paths as clients see them match a glob.

@@ -425,7 +425,7 @@ impl Warmer<'_> {
     /// Pins a file before its data is fetched. [`Warmer::confirm_pin`] checks the result afterwards.
     async fn pin(&self, entry: &TreeEntry) {
         if self.pin {
-            let _ = self.target.source.pin_stripes(entry, &self.target.stripes).await;
+            let _ = self.target.pin_stripes(entry).await;
         }
     }
 
@@ -441,7 +441,7 @@ impl Warmer<'_> {
         }
         let pinned = match self.target.source.is_tentative(entry) {
             true => Err(String::from(TENTATIVE_PIN)),
-            false => self.target.source.pin_stripes(entry, &self.target.stripes).await.map_err(|it| it.to_string()),
+            false => self.target.pin_stripes(entry).await.map_err(|it| it.to_string()),
         };
         match pinned {
             Ok(()) => self.progress.update(|totals| totals.pinned_files += self.target.share(entry).0),

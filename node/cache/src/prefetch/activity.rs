@@ -4,7 +4,8 @@
 
 use std::time::{Duration, Instant};
 
-use crate::{key::Key, ledger::CALL_COST};
+use super::ledger::CALL_COST;
+use crate::key::Key;
 
 /// Activity starts afresh after a pause of this length.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -26,7 +27,7 @@ const PROBE_IDLE: Duration = Duration::from_secs(2);
 const PROBES_MAX: usize = 512;
 
 #[derive(Clone, Debug)]
-pub(super) struct Activity {
+pub(crate) struct Activity {
     last: Instant,
     name_misses: u32,
     /// The first file that missed, until a second one does.
@@ -40,7 +41,7 @@ pub(super) struct Activity {
 }
 
 impl Activity {
-    pub(super) fn new(now: Instant) -> Self {
+    pub(crate) fn new(now: Instant) -> Self {
         Self {
             last: now,
             name_misses: 0,
@@ -53,7 +54,7 @@ impl Activity {
         }
     }
 
-    pub(super) fn touch(&mut self, now: Instant) {
+    pub(crate) fn touch(&mut self, now: Instant) {
         if now.saturating_duration_since(std::mem::replace(&mut self.last, now)) > IDLE_TIMEOUT {
             *self = Self::new(now);
         }
@@ -61,7 +62,7 @@ impl Activity {
 
     /// Records the lookup of an uncached name. Returns how many pages of the directory should now be cached, if that
     /// number has grown.
-    pub(super) fn on_name_miss(&mut self) -> Option<u32> {
+    pub(crate) fn on_name_miss(&mut self) -> Option<u32> {
         self.name_misses = self.name_misses.saturating_add(1);
         let pages = 1 + self.name_misses / MISSES_PER_PAGE;
         (self.name_misses == 2 || self.name_misses.is_multiple_of(MISSES_PER_PAGE) && pages <= PAGES_MAX)
@@ -70,7 +71,7 @@ impl Activity {
 
     /// Records that a file missed, was served by a prefetch, or both. `cost` is what prefetching it costs. Returns the
     /// budget to spend on its siblings now, if any.
-    pub(super) fn on_file(&mut self, file: Key, cost: u32, is_miss: bool, was_prefetched: bool) -> Option<u32> {
+    pub(crate) fn on_file(&mut self, file: Key, cost: u32, is_miss: bool, was_prefetched: bool) -> Option<u32> {
         if was_prefetched {
             self.unused_rounds = 0;
             self.budget += SIBLINGS_PER_USE * cost;
@@ -86,13 +87,13 @@ impl Activity {
     }
 
     /// Records that a client has listed the directory.
-    pub(super) fn on_listing(&mut self) {
+    pub(crate) fn on_listing(&mut self) {
         self.is_listed = true;
     }
 
     /// Records that a client has listed or searched a subdirectory. Returns whether that suggests a tree walk: the
     /// client has listed both directories, or has entered another subdirectory before.
-    pub(super) fn on_subdirectory(&mut self, subdirectory: Key, is_listing: bool) -> bool {
+    pub(crate) fn on_subdirectory(&mut self, subdirectory: Key, is_listing: bool) -> bool {
         let is_branching = self.entered.replace(subdirectory).is_some_and(|entered| entered != subdirectory);
         is_branching || is_listing && self.is_listed
     }
@@ -100,19 +101,19 @@ impl Activity {
 
 /// The recent denials of one name.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Probe {
+pub(crate) struct Probe {
     last: (Key, Instant),
     /// The number of times that the directory was another than the one before.
     moves: u32,
 }
 
 impl Probe {
-    pub(super) fn new(dir: Key, now: Instant) -> Self {
+    pub(crate) fn new(dir: Key, now: Instant) -> Self {
         Self { last: (dir, now), moves: 0 }
     }
 
     /// Records that the name is missing in a directory. Returns in how many others to look it up now.
-    pub(super) fn on_missing(&mut self, dir: Key, now: Instant) -> usize {
+    pub(crate) fn on_missing(&mut self, dir: Key, now: Instant) -> usize {
         let (before, at) = std::mem::replace(&mut self.last, (dir, now));
         self.moves =
             if now.saturating_duration_since(at) > PROBE_IDLE { 0 } else { self.moves + u32::from(dir != before) };

@@ -11,7 +11,8 @@ use std::{
 
 use hashbrown::HashTable;
 
-use crate::{file::Needs, key::Key};
+use super::marks::Needs;
+use crate::key::Key;
 
 const CURSORS_MAX: usize = 64;
 /// A cursor that no use has confirmed for this long is dropped.
@@ -28,15 +29,15 @@ const OPEN_HORIZON: Duration = Duration::from_millis(800);
 const OPEN_DISTANCE_MIN: u64 = 16;
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Use {
-    pub(super) key: Key,
+pub(crate) struct Use {
+    pub(crate) key: Key,
     /// The directory, if the object was opened by name. Otherwise [`Key::NONE`].
-    pub(super) parent: Key,
-    pub(super) needs: Needs,
+    pub(crate) parent: Key,
+    pub(crate) needs: Needs,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(crate) enum Outcome {
     Hit,
     /// The use waits for a prefetch in flight.
     Late,
@@ -59,13 +60,13 @@ struct Cursor {
 
 /// What a user is expected to need next.
 #[derive(Debug)]
-pub(super) struct Prediction {
-    pub(super) user: u64,
-    pub(super) wants: Vec<(Key, Needs)>,
+pub(crate) struct Prediction {
+    pub(crate) user: u64,
+    pub(crate) wants: Vec<(Key, Needs)>,
 }
 
 #[derive(Debug)]
-pub(super) struct History {
+pub(crate) struct History {
     /// A ring: position `p` is at index `p % capacity`.
     log: Vec<Use>,
     capacity: u64,
@@ -77,11 +78,11 @@ pub(super) struct History {
 }
 
 impl History {
-    pub(super) fn capacity(&self) -> u64 {
+    pub(crate) fn capacity(&self) -> u64 {
         self.capacity
     }
 
-    pub(super) fn new(capacity: usize) -> Self {
+    pub(crate) fn new(capacity: usize) -> Self {
         let capacity = (capacity as u64).clamp(1, u32::MAX.into());
         Self {
             log: Vec::new(),
@@ -95,7 +96,7 @@ impl History {
 
     /// Records a use by the user with this digest, if it is known. Returns a prediction, which is often empty, if the
     /// use follows the log.
-    pub(super) fn on_use(
+    pub(crate) fn on_use(
         &mut self,
         user: Option<u64>,
         used: Use,

@@ -25,16 +25,16 @@ const VISITED_MAX: usize = 16_384;
 
 /// A user's entry into a directory.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Step {
-    pub(super) dir: Key,
+pub(crate) struct Step {
+    pub(crate) dir: Key,
     /// The user has listed the directory, and not only searched it.
-    pub(super) is_listing: bool,
+    pub(crate) is_listing: bool,
     /// The walk has prefetched the directory.
-    pub(super) is_predicted: bool,
+    pub(crate) is_predicted: bool,
 }
 
 #[derive(Debug)]
-pub(super) struct Walk {
+pub(crate) struct Walk {
     /// The directories to list, the most urgent first.
     frontier: VecDeque<Key>,
     visited: HashSet<Key>,
@@ -49,17 +49,17 @@ pub(super) struct Walk {
 }
 
 impl Walk {
-    pub(super) fn new(now: Instant) -> Self {
+    pub(crate) fn new(now: Instant) -> Self {
         let (visited, entered) = (HashSet::new(), HashSet::new());
         Self { frontier: VecDeque::new(), visited, entered, allowance: 0, unused: 0, running: 0, last: now }
     }
 
-    pub(super) fn is_expired(&self, now: Instant) -> bool {
+    pub(crate) fn is_expired(&self, now: Instant) -> bool {
         now.saturating_duration_since(self.last) > IDLE_TIMEOUT
     }
 
     /// Records a step of the user, which pays for further listings.
-    pub(super) fn on_step(&mut self, step: Step, now: Instant) {
+    pub(crate) fn on_step(&mut self, step: Step, now: Instant) {
         self.unused = self.unused.saturating_sub(step.is_predicted.into());
         if self.entered.len() >= VISITED_MAX {
             self.entered.clear();
@@ -76,14 +76,14 @@ impl Walk {
     }
 
     /// Puts directories at the front of the frontier, in their order, since most programs walk depth first.
-    pub(super) fn expect(&mut self, directories: impl Iterator<Item = Key>) {
+    pub(crate) fn expect(&mut self, directories: impl Iterator<Item = Key>) {
         let new: Vec<_> = directories.filter(|key| !self.visited.contains(key)).take(ALLOWANCE_MAX).collect();
         new.into_iter().rev().for_each(|key| self.frontier.push_front(key));
         self.frontier.truncate(FRONTIER_MAX);
     }
 
     /// The directories to list now. Each must be reported to [`Walk::on_listed`].
-    pub(super) fn take_due(&mut self) -> Vec<Key> {
+    pub(crate) fn take_due(&mut self) -> Vec<Key> {
         if self.visited.len() >= VISITED_MAX {
             self.visited.clear();
         }
@@ -103,7 +103,7 @@ impl Walk {
         due
     }
 
-    pub(super) fn on_listed(&mut self, subdirectories: impl Iterator<Item = Key>) {
+    pub(crate) fn on_listed(&mut self, subdirectories: impl Iterator<Item = Key>) {
         self.running = self.running.saturating_sub(1);
         self.expect(subdirectories);
     }

@@ -52,8 +52,14 @@ impl MembershipHandler {
             metadata.read_linearizable(|state| state.nodes.node(node).map(|record| record.description.clone()));
         match current.await {
             Ok(None) => MembershipResponse::Removed,
-            Ok(Some(current)) if current == description => MembershipResponse::Done,
-            Ok(Some(_)) => match metadata.propose(Command::Join { node, description }).await {
+            // The node has set its weight since it made this description.
+            Ok(Some(current)) if current == NodeDescription { weight: current.weight, ..description.clone() } => {
+                MembershipResponse::Done
+            }
+            Ok(Some(NodeDescription { weight, .. })) => match metadata
+                .propose(Command::Join { node, description: NodeDescription { weight, ..description } })
+                .await
+            {
                 Ok(Reply::Done) => MembershipResponse::Done,
                 _ => MembershipResponse::Failed,
             },

@@ -18,6 +18,7 @@ mod start;
 mod supervision;
 mod vitals;
 mod voters;
+mod weight;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

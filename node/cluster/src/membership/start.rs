@@ -14,7 +14,6 @@ use forebay_meta::{
     Command, MetadataStore, Reply,
     state::{Bytes as Stored, Feature, Identity, LATEST_VERSION, NodeDescription, NodeId},
 };
-use forebay_proto::cluster::Weight;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -40,12 +39,22 @@ use crate::{
     renewal::Renewal,
 };
 
-/// The cache size that corresponds to the standard ring weight. It sets the scale of all weights and must never change.
-const STANDARD_CACHE: u64 = 256 << 30;
-/// Minimum weight. Fewer points on the ring would not spread evenly.
-const WEIGHT_MIN: u32 = 16;
-
 impl Cluster {
+    /// Records the size of the cache that this node has opened. Does
+    /// nothing and returns `false` during an upgrade, since earlier releases go by their configuration alone.
+    pub async fn set_cache_bytes(&self, bytes: u64) -> bool {
+        let (is_supported, own, others) = self.plane.read(|state| {
+            let others = state.nodes.iter().filter(|(node, _)| *node != self.me).map(|(_, it)| it.description.weight);
+            let own = state.nodes.node(self.me).map(|record| record.description.clone());
+            (state.supports(Feature::StoreWeights), own, others.collect::<Vec<_>>())
+        });
+        let weight = super::weight::limit(super::weight::of_cache(bytes), &others);
+        if let Some(own) = own.filter(|own| is_supported && own.weight != weight) {
+            propose(&self.plane, Command::Join { node: self.me, description: NodeDescription { weight, ..own } }).await;
+        }
+        is_supported
+    }
+
     /// Joins or bootstraps the cluster, without a timeout. Returns once the local replica of the metadata store has
     /// caught up.
     ///
@@ -288,6 +297,6 @@ async fn propose(metadata: &MetadataStore, command: Command) -> Reply {
 
 fn describe(options: &NodeOptions, [nfs, peer, control]: [String; 3]) -> NodeDescription {
     let config = &options.cluster;
-    let weight = Weight::of_cache(options.cache_bytes, STANDARD_CACHE).units().max(WEIGHT_MIN);
+    let weight = super::weight::of_cache(options.cache_bytes);
     NodeDescription { nfs, peer, control, zone: config.zone.clone(), weight, may_vote: config.may_vote.unwrap_or(true) }
 }

@@ -27,6 +27,7 @@ pub(crate) mod paths;
 mod probe;
 mod quota;
 mod readdir;
+mod relink;
 mod remote;
 mod root;
 mod sequence_outcome;

@@ -1,4 +1,4 @@
-//! Directory mutations: OPEN with create, CREATE, LINK, REMOVE and RENAME.
+//! Creations: OPEN with create, and CREATE.
 //!
 //! A call that was sent again without the protection of the reply cache can fail because its first transmission
 //! succeeded. It is reported as successful only if the state of the source proves that.
@@ -13,10 +13,7 @@ use forebay_proto::{
         ops::{
             close::CloseArgs,
             create::{CreateArgs, CreateType},
-            link::LinkArgs,
             open::{CreateHow, ExclusiveCreate, OpenArgs, OpenClaim, OpenHow, OpenOk},
-            remove::RemoveArgs,
-            rename::RenameArgs,
         },
     },
     xdr::Opaque,
@@ -179,7 +176,7 @@ impl Nfs4Source {
     }
 
     /// Builds a creation result by looking up the name. The directory change is reported as unknown.
-    async fn result_by_lookup(
+    pub(super) async fn result_by_lookup(
         &self,
         by: &RequestContext,
         dir: &ObjectId,
@@ -192,7 +189,7 @@ impl Nfs4Source {
         Ok(CreateResult { object: result.object?, created, directory })
     }
 
-    async fn directory_after(&self, results: &mut Results) -> Option<FileAttributes> {
+    pub(super) async fn directory_after(&self, results: &mut Results) -> Option<FileAttributes> {
         let fattr = take!(results, GetAttr).ok()?;
         self.attributes_of(&fattr).await.ok()
     }
@@ -265,92 +262,6 @@ impl Nfs4Source {
         let found = self.result_by_lookup(by, dir, name, true).await?;
         if mark == Some(found.object.attributes.accessed) { Ok(found) } else { Err(source_error(Status::Exist)) }
     }
-
-    pub(super) async fn link_name(
-        &self,
-        by: &RequestContext,
-        file: &ObjectId,
-        dir: &ObjectId,
-        name: &[u8],
-    ) -> Result<DirectoryChange, SourceError> {
-        let link = Op::Link(LinkArgs { name: wire::component(name)? });
-        let (saved, parent) = (wire::putfh(&file.handle), wire::putfh(&dir.handle));
-        let ops = vec![saved, Op::SaveFh(()), parent, link, wire::getattr(wire::OBJECT)];
-        let mut results = self.engine.call(Request::mutation(&self.engine, Kind::Link, by, ops, 3)).await?;
-        take!(results, PutFh).map_err(source_error)?;
-        take!(results, SaveFh).map_err(source_error)?;
-        take!(results, PutFh).map_err(source_error)?;
-        match take!(results, Link) {
-            Ok(info) => Ok(DirectoryChange { attributes: self.directory_after(&mut results).await, ..change(info) }),
-            Err(Status::Exist) if results.resent => {
-                let found = self.result_by_lookup(by, dir, name, true).await?;
-                if found.object.id == *file { Ok(found.directory) } else { Err(source_error(Status::Exist)) }
-            }
-            Err(status) => Err(source_error(status)),
-        }
-    }
-
-    pub(super) async fn remove_name(
-        &self,
-        by: &RequestContext,
-        dir: &ObjectId,
-        name: &[u8],
-        existed: bool,
-    ) -> Result<DirectoryChange, SourceError> {
-        let remove = Op::Remove(RemoveArgs { name: wire::component(name)? });
-        let ops = vec![wire::putfh(&dir.handle), remove, wire::getattr(wire::OBJECT)];
-        let mut results = self.engine.call(Request::mutation(&self.engine, Kind::Remove, by, ops, 1)).await?;
-        take!(results, PutFh).map_err(source_error)?;
-        match take!(results, Remove) {
-            Ok(info) => Ok(DirectoryChange { attributes: self.directory_after(&mut results).await, ..change(info) }),
-            Err(Status::NoEnt) if results.resent && existed => {
-                Ok(unknown_change(Some(self.attributes_by_handle(by, dir).await?)))
-            }
-            Err(status) => Err(source_error(status)),
-        }
-    }
-
-    pub(super) async fn rename_name(
-        &self,
-        by: &RequestContext,
-        object: Option<&ObjectId>,
-        from: (&ObjectId, &[u8]),
-        to: (&ObjectId, &[u8]),
-    ) -> Result<(DirectoryChange, DirectoryChange), SourceError> {
-        let rename = RenameArgs { old_name: wire::component(from.1)?, new_name: wire::component(to.1)? };
-        let ops = vec![
-            wire::putfh(&from.0.handle),
-            Op::SaveFh(()),
-            wire::putfh(&to.0.handle),
-            Op::Rename(rename),
-            wire::getattr(wire::OBJECT),
-            Op::RestoreFh(()),
-            wire::getattr(wire::OBJECT),
-        ];
-        let mut results = self.engine.call(Request::mutation(&self.engine, Kind::Rename, by, ops, 3)).await?;
-        take!(results, PutFh).map_err(source_error)?;
-        take!(results, SaveFh).map_err(source_error)?;
-        take!(results, PutFh).map_err(source_error)?;
-        match take!(results, Rename) {
-            Ok(ok) => {
-                let target =
-                    DirectoryChange { attributes: self.directory_after(&mut results).await, ..change(ok.target) };
-                let after =
-                    if take!(results, RestoreFh).is_ok() { self.directory_after(&mut results).await } else { None };
-                Ok((DirectoryChange { attributes: after, ..change(ok.source) }, target))
-            }
-            Err(Status::NoEnt) if results.resent => {
-                // The first transmission succeeded only if the new name resolves to the object that was to be moved.
-                let found = self.result_by_lookup(by, to.0, to.1, true).await?;
-                if object != Some(&found.object.id) {
-                    return Err(source_error(Status::NoEnt));
-                }
-                let target = found.directory;
-                Ok((unknown_change(Some(self.attributes_by_handle(by, from.0).await?)), target))
-            }
-            Err(status) => Err(source_error(status)),
-        }
-    }
 }
 
 /// Chooses the create mode. EXCLUSIVE4_1 is preferred, because a retry in another session recognises its own file.
@@ -417,12 +328,12 @@ fn create_type(object: &NewObject) -> Result<CreateType, SourceError> {
     })
 }
 
-fn change(info: ChangeInfo) -> DirectoryChange {
+pub(super) fn change(info: ChangeInfo) -> DirectoryChange {
     DirectoryChange { atomic: info.atomic, before: info.before, after: info.after, attributes: None }
 }
 
 /// A non-atomic change with an unknown prior state: a cache must not carry the directory's entries across it.
-fn unknown_change(attributes: Option<FileAttributes>) -> DirectoryChange {
+pub(super) fn unknown_change(attributes: Option<FileAttributes>) -> DirectoryChange {
     let after = attributes.as_ref().map_or(0, |attributes| attributes.change);
     DirectoryChange { atomic: false, before: after, after, attributes }
 }

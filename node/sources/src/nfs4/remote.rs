@@ -5,7 +5,10 @@ use forebay_vfs::{
     SeekWhat, XattrSet,
     acl::AclModel,
     referral::Referral,
-    remote::{Health, OpenPin},
+    remote::{
+        Health, OpenPin,
+        relink::{Relink, Relinked},
+    },
 };
 
 use super::{Nfs4Source, opens};
@@ -46,6 +49,10 @@ remote_source!(Nfs4Source {
         length: u64,
     ) -> Result<WccData, SourceError> {
         self.clone_into(by, from, to, length).await
+    }
+
+    async fn relink(&self, by: &RequestContext, file: &ObjectId, how: Relink<'_>) -> Result<Relinked, SourceError> {
+        self.relink_file(by, file, how).await
     }
 
     fn can_copy(&self, to: &ObjectId) -> bool {

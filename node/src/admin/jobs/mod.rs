@@ -96,7 +96,7 @@ impl JobStatus {
         serde_json::from_slice(&record.status.0).ok()
     }
 
-    fn has_ended(&self) -> bool {
+    pub(crate) fn has_ended(&self) -> bool {
         matches!(self.state, JobState::Done | JobState::Failed)
     }
 

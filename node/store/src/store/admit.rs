@@ -130,6 +130,17 @@ impl Store {
         }
     }
 
+    /// Queues the marker of an inherited version in place of the earlier one, unless the queue is full.
+    pub(crate) fn write_marker(&self, key: ChunkKey, bytes: Bytes, placement: Placement) {
+        let Some(space) = self.try_reserve(bytes.len()) else { return };
+        let mut core = self.core.lock();
+        if self.accepts(&core, bytes.len()) {
+            let (ticket, _) = self.register(&mut core, key, bytes, placement, Uses::Several);
+            core.queue.push_back(Job::Write { key, ticket, space });
+            self.wake(core);
+        }
+    }
+
     /// Applies the admission policy. Chunks of pinned files are exempt from it.
     fn admit(&self, key: ChunkKey, length: usize, placement: Placement, uses: Uses) -> Option<Deferred> {
         let mut core = self.core.lock();

@@ -369,6 +369,11 @@ impl Index {
         found
     }
 
+    pub(super) fn has_version(&self, file: u128, version: u64) -> bool {
+        let ((hash, at), file, version) = (self.hash(file), file_words(file), version_words(version));
+        self.shards[at].files.find(hash, |entry| entry.file == file && entry.version == version).is_some()
+    }
+
     /// Whether `file` has chunks that are charged to `export`.
     pub fn belongs_to(&self, file: u128, export: u64) -> bool {
         let (hash, at) = self.hash(file);

@@ -3,7 +3,7 @@
 //! This module performs no I/O, and never waits with the lock held. A job is queued in the same critical section as the
 //! change that it records, so the log has the changes in order.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, ops::RangeInclusive};
 
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -12,7 +12,10 @@ use super::{
     Core, Health, Job, Pending, PinLimit, Store, control, footprint, index,
     layout::{RecordKind, chunk_blocks},
 };
-use crate::key::{ChunkKey, Placement, Removed};
+use crate::{
+    inherited::MARKER_INDEX,
+    key::{ChunkKey, Placement, Removed},
+};
 
 /// A guard that removes a pending chunk if its insertion is cancelled while it waits for queue space.
 struct InsertGuard<'a> {
@@ -211,6 +214,7 @@ impl Store {
             }
         }
         let pinned = core.pinned_files.remove(&file).is_some();
+        core.pin_labels.set(file, 0);
         core.partly_pinned.remove(&file);
         if (!keys.is_empty() || pinned || core.unsynced > 0) && core.health == Health::Healthy {
             let record = control(RecordKind::FileTombstone, ChunkKey { file, version: 0, index: 0 });
@@ -226,23 +230,27 @@ impl Store {
     /// # Errors
     /// The file's chunks on the device would exceed the pin limit. Nothing is changed.
     pub async fn pin_file(&self, file: u128, pinned: bool) -> Result<(), PinLimit> {
-        self.pin_chunks(file, pinned, None).await
+        self.pin_chunks(file, pinned.then_some(0), None).await
     }
 
-    /// As [`Store::pin_file`]. With `part`, the present chunks whose index it rejects are unpinned.
+    /// Pins a file with this label, where 0 keeps its own, or unpins it. With `part`, the present chunks whose index it
+    /// rejects are unpinned.
     pub(crate) async fn pin_chunks(
         &self,
         file: u128,
-        pinned: bool,
+        label: Option<u64>,
         part: Option<&(dyn Fn(u32) -> bool + Sync)>,
     ) -> Result<(), PinLimit> {
         let permit = self.reserve(2).await;
         let mut core = self.core.lock();
-        let chunks = core.index.of_file(file, None);
+        let (chunks, pinned) = (core.index.of_file(file, None), label.is_some());
+        let old_label = if core.pinned_files.contains_key(&file) { core.pin_labels.get(file) } else { 0 };
+        let label = label.map_or(0, |label| if label == 0 { old_label } else { label });
         // Pins are applied again at every change of the ring, and a record for each file would evict data.
         let is_recorded = core.pinned_files.contains_key(&file) == pinned
+            && label == old_label
             && (pinned || chunks.iter().all(|(_, chunk)| !chunk.pinned()));
-        let is_wanted = |key: &ChunkKey| pinned && part.is_none_or(|part| part(key.index));
+        let is_wanted = |key: &ChunkKey| pinned && part.is_none_or(|part| key.index == MARKER_INDEX || part(key.index));
         if pinned {
             let bytes = |wanted: bool| -> u64 {
                 let changing =
@@ -260,6 +268,7 @@ impl Store {
         } else {
             core.pinned_files.remove(&file);
         }
+        core.pin_labels.set(file, label);
         if pinned && part.is_some() {
             core.partly_pinned.insert(file);
         } else {
@@ -270,8 +279,7 @@ impl Store {
         }
         Self::pin_pending(&mut core, file, pinned);
         if !is_recorded && core.health == Health::Healthy {
-            let kind = if pinned { RecordKind::Pin } else { RecordKind::Unpin };
-            let record = control(kind, ChunkKey { file, version: 0, index: 0 });
+            let record = core.pin_labels.record(file, pinned);
             core.queue.push_back(Job::Control { record, space: permit, done: None, unsynced: 0 });
         }
         self.wake(core);
@@ -285,6 +293,14 @@ impl Store {
         let is_stored = self.touch(&mut core, key);
         core.index.change(key, |chunk| chunk.stored(chunk.used, index::Uses::Several));
         is_pending || is_stored
+    }
+
+    pub(crate) fn pin_label(&self, file: u128) -> u64 {
+        self.core.lock().pin_labels.get(file)
+    }
+
+    pub(crate) fn pinned_as(&self, labels: &RangeInclusive<u64>) -> Vec<u128> {
+        self.core.lock().pin_labels.files(labels).collect()
     }
 
     pub(crate) fn is_pinned(&self, file: u128) -> bool {

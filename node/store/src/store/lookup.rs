@@ -15,6 +15,7 @@ use super::{
 };
 use crate::{
     CONCURRENT_READS_MAX,
+    inherited::{Inherited, MARKER_INDEX},
     key::{ChunkKey, Fill, Placement, Present, Tier},
 };
 
@@ -199,6 +200,26 @@ impl Store {
             return pending.placement.expires.is_none_or(|at| at > now).then_some(Tier::Ram);
         }
         core.index.find(key).filter(|chunk| !chunk.expired(now)).map(|_| Tier::Nvme)
+    }
+
+    /// Reads the stored markers into the table. Blocks on device I/O.
+    pub(crate) fn restore_markers(&self, table: &Inherited) {
+        let core = self.core.lock();
+        let Some(medium) = core.medium.clone() else { return };
+        let markers = core.index.all().filter(|(key, _)| key.index == MARKER_INDEX);
+        let markers: Vec<_> = markers.take(table.entries_max as usize).collect();
+        drop(core);
+        for (key, chunk) in markers {
+            match medium.read_chunk(&key, &chunk) {
+                Ok(data) => table.restore(&key, &data),
+                Err(ReadError::Corrupt) => {}
+                Err(ReadError::Io(_)) => return,
+            }
+        }
+    }
+
+    pub(crate) fn has_version(&self, file: u128, version: u64) -> bool {
+        self.core.lock().index.has_version(file, version)
     }
 
     /// The pending and indexed chunks of one file version.

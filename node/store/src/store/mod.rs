@@ -48,6 +48,7 @@ mod lookup;
 pub mod medium;
 pub mod open;
 mod pieces;
+mod pin_labels;
 mod policy;
 mod quota;
 mod reclaim;
@@ -122,6 +123,7 @@ struct Core {
     synced_removals: u64,
     /// Pinned files, each with the sequence number of its `Pin` record, or 0 until that is written.
     pinned_files: HashMap<u128, u64>,
+    pin_labels: pin_labels::PinLabels,
     /// The pinned files of which this node should hold only some chunks. Not persistent.
     partly_pinned: std::collections::HashSet<u128>,
     /// The exports that were unpinned while the store had no index.

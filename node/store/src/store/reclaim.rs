@@ -6,7 +6,7 @@
 use std::io;
 
 use super::{
-    Store, control,
+    Store,
     index::Chunk,
     layout::{BLOCK, Record, RecordKind, SummaryEntry, summary_blocks},
     log::{Commit, Log, Sealed},
@@ -151,7 +151,7 @@ impl Log {
             self.copy(store, record, chunk)?;
         }
         for file in self.pins(store, oldest, entries.as_deref()) {
-            let record = control(RecordKind::Pin, ChunkKey { file, version: 0, index: 0 });
+            let record = store.core.lock().pin_labels.record(file, true);
             self.append(store, record, &[], Commit::Control { _permit: None, done: None, unsynced: 0 })?;
         }
         self.sync(store)?;

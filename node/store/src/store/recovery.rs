@@ -19,6 +19,7 @@ use super::{
     layout::{BLOCK, DecodeError, Record, RecordKind, SEGMENT_HEADER_BLOCKS, SegmentHeader, SummaryEntry},
     log::{Log, Sealed},
     medium::Medium,
+    pin_labels::PinLabels,
 };
 
 /// Threads that read headers and summaries. Recovery is bound by I/O, not by the CPU.
@@ -29,6 +30,7 @@ const WINDOW: u32 = 64;
 pub struct Recovered {
     pub index: Index,
     pub pinned_files: HashMap<u128, u64>,
+    pub(super) pin_labels: PinLabels,
     pub log: Log,
     /// The number of segments or ranges of records that could not be read.
     pub damaged: u64,
@@ -86,10 +88,10 @@ pub fn recover(medium: Arc<Medium>, now: u64, session: u64) -> io::Result<Recove
         // The `Pin` records may have been discarded, so have the writer write them again.
         pinned_files.values_mut().for_each(|written| *written = 0);
     }
-    let Replay { index, damaged, .. } = replay;
+    let Replay { index, damaged, pin_labels, .. } = replay;
     free.extend(live.drain(..discarded).map(|segment| segment.slot));
     let log = Log::new(Arc::clone(&medium), live.into(), free, (next_record, next_segment), session);
-    Ok(Recovered { index, pinned_files, log, damaged })
+    Ok(Recovered { index, pinned_files, pin_labels, log, damaged })
 }
 
 /// Persists the discards, so that a second recovery cannot resurrect chunks.
@@ -138,6 +140,7 @@ struct Replay<'a> {
     now: u64,
     index: Index,
     pinned_files: HashMap<u128, u64>,
+    pin_labels: PinLabels,
     damaged: u64,
     last_record: u64,
     /// Records with a higher sequence number may be missing without harm.
@@ -161,6 +164,7 @@ impl<'a> Replay<'a> {
             now,
             index: Index::default(),
             pinned_files: HashMap::new(),
+            pin_labels: PinLabels::default(),
             damaged: 0,
             last_record: 0,
             durable_until: u64::MAX,
@@ -273,16 +277,19 @@ impl<'a> Replay<'a> {
             }
             RecordKind::FileTombstone => {
                 self.pinned_files.remove(&key.file);
+                self.pin_labels.set(key.file, 0);
                 for (key, _) in self.index.of_file(key.file, None).into_iter().rev() {
                     self.index.remove(&key);
                 }
             }
             RecordKind::Pin => {
                 self.pinned_files.insert(key.file, record.sequence);
+                self.pin_labels.set(key.file, key.version);
                 self.pin(key.file, true);
             }
             RecordKind::Unpin => {
                 self.pinned_files.remove(&key.file);
+                self.pin_labels.set(key.file, 0);
                 self.pin(key.file, false);
             }
             RecordKind::TombstoneList => match self.medium.tombstones(segment.slot, entry)? {

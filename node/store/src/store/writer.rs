@@ -73,7 +73,7 @@ impl Store {
         metrics.recovered_damage.increment(recovered.damaged);
         let queue_blocks = u32::try_from(limits.queue_bytes / BLOCK as u64).unwrap_or(u32::MAX).clamp(2, 1 << 28);
         let unwritten = recovered.pinned_files.iter().filter(|(_, written)| **written == 0);
-        let queue = unwritten.map(|(file, _)| pin_job(*file, true)).collect();
+        let queue = unwritten.map(|(file, _)| pin_job(recovered.pin_labels.record(*file, true))).collect();
         let core = Core {
             index: recovered.index,
             medium: Some(Arc::clone(&recovered.log.medium)),
@@ -88,6 +88,7 @@ impl Store {
             synced_removals: 0,
             has_missed_removal: false,
             pinned_files: recovered.pinned_files,
+            pin_labels: recovered.pin_labels,
             partly_pinned: Default::default(),
             pending_tombstones: Vec::new(),
             unsynced: 0,
@@ -135,11 +136,7 @@ fn read_store(opened: Opened, now: u64, watchdog: &Arc<Watchdog>) -> Result<Reco
         .map_err(|source| OpenError::Io { path: std::path::PathBuf::from("(reading the store)"), source })
 }
 
-fn pin_job(file: u128, pinned: bool) -> Job {
-    let record = super::control(
-        if pinned { RecordKind::Pin } else { RecordKind::Unpin },
-        ChunkKey { file, version: 0, index: 0 },
-    );
+fn pin_job(record: Record) -> Job {
     Job::Control { record, space: None, done: None, unsynced: 0 }
 }
 
@@ -321,7 +318,8 @@ impl Writer {
         }
         for (file, pinned) in changes {
             index.of_file(file, None).iter().for_each(|(key, _)| index.pin(key, pinned));
-            core.queue.push_back(pin_job(file, pinned));
+            let record = core.pin_labels.record(file, pinned);
+            core.queue.push_back(pin_job(record));
         }
         let chunks = index.usage().chunks;
         (core.index, core.medium, core.health) = (index, Some(Arc::clone(&log.medium)), Health::Healthy);

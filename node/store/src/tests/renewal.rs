@@ -96,3 +96,34 @@ async fn renewed_segment_without_its_summary_restores_no_removed_chunk() {
         assert!((25..57).contains(&count), "{count}: only the damaged segment is lost");
     }
 }
+
+#[tokio::test]
+async fn pin_keeps_its_label_across_laps_and_restarts() {
+    let (device, cache) = pinned_store().await;
+    for (file, label) in [(1, 8), (1, 7), (1, 0), (5, 8), (6, 8)] {
+        cache.pin_as(file, label, None).await.unwrap();
+    }
+    cache.pin_file(6, false).await.unwrap();
+    write_others(&cache, 2, 120).await;
+    drop(cache);
+    let cache = without_ram(&device);
+    assert_eq!([cache.pinned_as(7..=7).await, cache.pinned_as(8..=9).await], [[1].into(), [5].into()]);
+}
+
+#[tokio::test]
+async fn inherited_version_uses_the_stored_chunks_also_after_a_restart() {
+    let (device, cache) = pinned_store().await;
+    let of = |version, index| crate::ChunkKey { version, ..key(1, index) };
+    cache.inherit(1, (7, 8), durable());
+    cache.inherit(1, (8, 9), durable());
+    cache.inherit(1, (10, 11), durable());
+    cache.insert(of(9, PINNED), content(1, 3000), durable()).await.unwrap();
+    cache.supersede(1, 9);
+    assert_eq!([8, 9, 11].map(|version| cache.file_presence(1, version).count()), [58, 58, 0]);
+    write_others(&cache, 2, 120).await;
+    drop(cache);
+    let cache = without_ram(&device);
+    assert_eq!(cache.get(&of(9, 5)).await.unwrap().0, content(5, 3000));
+    cache.supersede(1, 11);
+    assert!(cache.get(&of(9, 5)).await.is_none());
+}

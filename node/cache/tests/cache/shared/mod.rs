@@ -8,6 +8,7 @@ mod delegations;
 mod faults;
 mod fetching;
 mod histories;
+mod inheritance;
 mod outside_writers;
 mod pnfs;
 mod prefetch;

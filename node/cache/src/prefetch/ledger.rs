@@ -12,7 +12,8 @@ use forebay_telemetry::metrics::Count;
 use metrics::counter;
 use parking_lot::Mutex;
 
-use crate::{CHUNK, allowance::Allowance, file::Needs, key::Key};
+use super::{allowance::Allowance, marks::Needs};
+use crate::{CHUNK, key::Key};
 
 /// A prefetch that no client has used for this long is wasted.
 const USE_TIMEOUT: Duration = Duration::from_secs(60);

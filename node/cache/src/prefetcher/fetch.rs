@@ -20,8 +20,8 @@ use crate::{
     directory::relisting_cost,
     file::{CachedFile, Freshness, Needs, digest},
     key::Key,
-    ledger::{CALL_COST, Cost, Item, Mechanism, QUEUE_TIMEOUT},
     policy::{REFRESH_SHARE, SMALL_FILE_MAX},
+    prefetch::ledger::{CALL_COST, Cost, Item, Mechanism, QUEUE_TIMEOUT},
     single_flight::Leader,
     speculative,
 };

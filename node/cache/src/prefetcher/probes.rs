@@ -9,13 +9,13 @@ use bytes::Bytes;
 use forebay_vfs::Credentials;
 use futures_util::{StreamExt, stream};
 
-use super::{CALLS_MAX, Prefetcher};
+use super::{CALLS_MAX, Prefetcher, Probe};
 use crate::{
     LookupCache,
     file::CachedFile,
     key::Key,
-    ledger::{CALL_COST, Item, Mechanism},
     listed_names::is_plain,
+    prefetch::ledger::{CALL_COST, Item, Mechanism},
     speculative,
 };
 
@@ -34,7 +34,7 @@ impl Prefetcher {
         let Some(leader) = leader else { return };
         let count = {
             let (probes, now) = (&mut self.state.lock().probes, Instant::now());
-            let mut probe = probes.get(&name).copied().unwrap_or_else(|| super::activity::Probe::new(key, now));
+            let mut probe = probes.get(&name).copied().unwrap_or_else(|| Probe::new(key, now));
             let count = probe.on_missing(key, now);
             probes.insert(name.clone(), probe);
             count
