@@ -192,6 +192,15 @@ impl Fleet {
         }
     }
 
+    /// Waits for a Spot interruption notice, also after another notice. Returns the time available for draining.
+    pub async fn until_interrupted(&self) -> Duration {
+        let is_taken = |signals: &Option<Signals>| signals.as_ref().is_some_and(|signals| signals.taken_at.is_some());
+        if self.signals.subscribe().wait_for(is_taken).await.is_err() {
+            return std::future::pending().await;
+        }
+        self.until_terminating().await.unwrap_or_default()
+    }
+
     /// Returns the seed addresses of the group's nodes, as `HOST:PORT`.
     ///
     /// # Errors

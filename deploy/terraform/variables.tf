@@ -252,13 +252,13 @@ variable "target_connections" {
 }
 
 variable "drain_seconds" {
-  description = "Maximum time for a node to move its clients during a drain. A Spot interruption limits it to the rest of the two-minute notice."
+  description = "Maximum time for a node to move its clients and its cached data when its instance is terminated. A Spot interruption limits it to the rest of the two-minute notice."
   type        = number
-  default     = 100
+  default     = 1800
 
   validation {
-    condition     = var.drain_seconds >= 10 && var.drain_seconds <= 3600
-    error_message = "drain_seconds must be between 10 and 3600."
+    condition     = var.drain_seconds >= 10 && var.drain_seconds <= 10800
+    error_message = "drain_seconds must be between 10 and 10800."
   }
 }
 

@@ -34,6 +34,8 @@ pub struct Health {
     pub(crate) floating: Mutex<FloatingHealth>,
     /// What the last reload of the configuration has not applied.
     pub(crate) unapplied: Mutex<Option<String>>,
+    /// Set once a cluster node with an NVMe store has started.
+    pub(crate) transfers: std::sync::OnceLock<std::sync::Arc<forebay_cache::Transfers>>,
     /// Set once a cluster node has started.
     pub(crate) recovery: std::sync::OnceLock<std::sync::Arc<forebay_recovery::Recovery>>,
 }

@@ -15,12 +15,14 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use anyhow::Context as _;
 use forebay_cache::handoff;
 use forebay_cluster::membership::Cluster;
+use forebay_coherence::coherence::Coherence;
 use forebay_meta::{MetadataStore, state::Identity};
 use forebay_recovery::Recovery;
 use forebay_server::{front::listener, server::Server};
+use forebay_store::Cache;
 use forebay_telemetry::trace::export::Exporter;
 use metrics_exporter_prometheus::PrometheusHandle;
-use tokio_util::sync::CancellationToken;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use self::{listeners::Listeners, tasks::BackgroundTasks};
 use crate::{
@@ -58,6 +60,10 @@ pub struct Node {
     /// The state behind the health check.
     pub health: Arc<Health>,
     drain_timeout: Duration,
+    /// The node will not return with its disk.
+    is_leaving: bool,
+    /// Ends the handoff of the cache before the drain's deadline.
+    hurry: CancellationToken,
     /// The AWS instance monitor.
     fleet: Option<Fleet>,
     floating: Option<Arc<Floating>>,
@@ -128,6 +134,7 @@ async fn start_on(
         config.exports.iter_mut().for_each(|export| crate::exports::sources::keep_spelling(export, state))
     });
     let network = storage::open((&config, interop), &identity, cluster.as_deref()).await?;
+    let health = Arc::new(Health::default());
     let (server, exports) = match &cluster {
         None => {
             let server = nfs_server::start_standalone(&config, metadata, &network).await?;
@@ -135,7 +142,12 @@ async fn start_on(
         }
         Some(cluster) => {
             let server = nfs_server::start_in_cluster(&config, cluster, &network)?;
-            storage::serve_peers(cluster, &network);
+            if let Some(transfers) = storage::serve_peers(cluster, &network) {
+                let transfers = health.transfers.get_or_init(|| transfers);
+                fleet
+                    .iter()
+                    .for_each(|fleet| cluster.run(storage::move_out_when_at_risk(fleet.clone(), transfers.clone())));
+            }
             let exports = Exports::start(cluster, server.clone(), network.clone());
             (server, exports)
         }
@@ -151,7 +163,6 @@ async fn start_on(
     })?;
     let (nfs_address, admin_address) = (nfs.local_addr()?, listeners.admin.local_addr()?);
 
-    let health = Arc::new(Health::default());
     let pool = (&interop.floating_addresses, nfs_address.port());
     let floating = cluster.as_ref().filter(|_| !pool.0.is_empty());
     let floating =
@@ -198,6 +209,8 @@ async fn start_on(
         drain,
         tasks,
         health,
+        is_leaving: false,
+        hurry: CancellationToken::new(),
         drain_timeout: config.cluster.as_ref().map_or(Duration::ZERO, |cluster| cluster.drain),
         fleet,
         floating,
@@ -212,6 +225,30 @@ impl Node {
         self.drain_timeout = self.drain_timeout.min(left);
     }
 
+    /// Makes a drain also move the stores' data to other nodes.
+    pub(crate) fn leave_for_good(&mut self) {
+        self.is_leaving = true;
+    }
+
+    /// The token that ends the handoff of the cache.
+    pub(crate) fn hurry(&self) -> CancellationToken {
+        self.hurry.clone()
+    }
+
+    /// Passes the cache on to other nodes, after this one has left the ring.
+    async fn hand_off(&self, cluster: &Cluster, coherence: &Coherence, cache: &Cache) -> bool {
+        let is_moved = match self.health.transfers.get() {
+            Some(_) if !self.is_leaving => return false,
+            Some(transfers) => transfers.move_out().await,
+            None => false,
+        };
+        // Nodes of an earlier release take only what is in RAM.
+        if !is_moved {
+            handoff::hand_off(cluster, coherence, cache).await;
+        }
+        true
+    }
+
     /// Hands clients over, stops accepting, finishes what is in flight, then stops everything else.
     pub async fn drain(self) {
         let deadline = tokio::time::Instant::now() + self.drain_timeout.saturating_sub(drain::SHUTDOWN_RESERVE);
@@ -219,6 +256,10 @@ impl Node {
         if let Some(fleet) = &self.fleet {
             fleet.mark_draining();
         }
+        // A Spot notice leaves too little time to wait for the clients and the load balancer.
+        let moving = self.health.transfers.get().cloned().filter(|_| self.is_leaving);
+        let moving =
+            moving.map(|transfers| AbortOnDropHandle::new(tokio::spawn(async move { transfers.move_out().await })));
         if let Some(floating) = &self.floating {
             floating.until_handed_over(deadline).await;
         }
@@ -236,12 +277,25 @@ impl Node {
                 // No file has an owner, so mutations would only wait for their timeout.
                 coherence.close();
             } else if let Some(cache) = self.network.cache() {
-                match tokio::time::timeout_at(deadline, handoff::hand_off(cluster, coherence, cache)).await {
-                    Ok(chunks) => tracing::info!(chunks, "cache handoff complete"),
-                    Err(_) => tracing::info!("cache handoff timed out; peers will fetch the rest from the source"),
+                let handoff = self.hurry.run_until_cancelled(self.hand_off(cluster, coherence, cache));
+                match tokio::time::timeout_at(deadline, handoff).await {
+                    Ok(Some(true)) => tracing::info!("cache handoff complete"),
+                    Ok(Some(false)) => {
+                        tracing::info!("the NVMe store stays for a restart; `forebay drain` would move its data")
+                    }
+                    Ok(None) | Err(_) => {
+                        let progress = self.health.transfers.get().and_then(|it| it.progress()).unwrap_or_default();
+                        let (done_bytes, bytes) = (progress.done_bytes, progress.bytes);
+                        tracing::info!(
+                            done_bytes,
+                            bytes,
+                            "cache handoff timed out; peers will fetch the rest from the source"
+                        );
+                    }
                 }
             }
         }
+        drop(moving);
         self.drain.cancel();
         if let Err(error) = self.nfs_task.await {
             tracing::error!(%error, "the NFS listener failed");

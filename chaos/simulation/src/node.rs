@@ -9,7 +9,7 @@ use std::{
 
 use async_trait::async_trait;
 use forebay_cache::{
-    CachedOptions, CachedSource, CachedVolume, ChunkService, ClusterContext, ClusterSource,
+    CachedOptions, CachedSource, CachedVolume, ChunkService, ClusterContext, ClusterSource, Transfers,
     handoff::{HandoffReceiver, hand_off},
 };
 use forebay_cluster::{
@@ -104,6 +104,9 @@ impl Node {
         options.policy.serve_stale = Duration::ZERO;
         let cached = CachedSource::clustered(EXPORT, context, cache.clone(), options, cluster.epoch.into());
         wire.port.chunks.get_or_init(|| Arc::new(ChunkService::new(cache.clone()))).add(&cached);
+        for (topic, handler) in Transfers::new(cache.clone(), peers.clone(), coherence.clone()).handlers() {
+            cluster.register(topic, handler);
+        }
         HandoffReceiver::begin_with(&cluster, peers, coherence.clone(), cache.clone());
         if let Some(key) = key {
             let producer = BackupProducer::new(cluster.plane.clone(), key, NAME.into());

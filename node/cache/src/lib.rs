@@ -67,8 +67,13 @@ use self::{
 };
 pub use self::{
     attributes::FileHorizons,
-    cluster::context::{ChunkPeers, ChunkRequest, ClusterContext, PeerFetch},
-    cluster::{handoff, source::ClusterSource},
+    cluster::transport::{ChunkPeers, ChunkRequest, PeerFetch},
+    cluster::{
+        context::ClusterContext,
+        handoff,
+        source::ClusterSource,
+        transfer::{MoveProgress, Transfers},
+    },
     dir_page::SILLY_RENAME_PREFIX,
     file::CachedFile,
     options::CachedOptions,

@@ -112,8 +112,13 @@ pub(crate) trait Ownership: Send + Sync {
         PartFetch::Miss
     }
 
-    /// A chunk from the cache of a node that owned its stripe in an earlier ring.
-    async fn fetch_from_former_owner(&self, chunk: &ChunkSpec, counters: &CachedCounters) -> Option<Bytes>;
+    /// Whether the data that has just come with a small file's attributes is from another node's cache.
+    fn take_found(&self, _file: u128) -> bool {
+        false
+    }
+
+    /// A chunk that this node owns, from the cache of any other node that has it.
+    async fn fetch_from_any_peer(&self, chunk: &ChunkSpec) -> Option<Bytes>;
 
     async fn expire_peers(&self, scopes: &[Expiry]);
 
@@ -180,7 +185,7 @@ impl Ownership for Standalone {
         OwnerFetch::Mine
     }
 
-    async fn fetch_from_former_owner(&self, _: &ChunkSpec, _: &CachedCounters) -> Option<Bytes> {
+    async fn fetch_from_any_peer(&self, _: &ChunkSpec) -> Option<Bytes> {
         None
     }
 

@@ -636,6 +636,10 @@ impl ChunkProvider for ChunkService {
 
     fn fetch(&self, _caller: Caller, fetch: Fetch) -> BoxFuture<'_, Provided> {
         let Some(key) = key_of(&fetch) else { return std::future::ready(Provided::Miss).boxed() };
+        if fetch.priority == Priority::Background {
+            let found = async move { self.cache.get_for_transfer(&key).await };
+            return found.map(move |found| found.map_or(Provided::Miss, |bytes| part(&bytes, fetch.range))).boxed();
+        }
         self.provide((key, fetch.range), async move {
             match self.fill_in_flight(&key) {
                 Some(fill) => fill.await.map_or(Provided::Miss, |bytes| part(&bytes, fetch.range)),

@@ -55,6 +55,10 @@ pub enum Topic {
     Health = 17,
     /// File versions that have the data of an earlier version.
     Inheritance = 18,
+    /// Which chunks a node has.
+    Holdings = 19,
+    /// Offers of stored chunks: second copies, and those of a node that leaves.
+    Transfers = 20,
 }
 
 /// Why a call returned no response.

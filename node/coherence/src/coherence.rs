@@ -230,6 +230,16 @@ impl Coherence {
         self.inner.write().owner.mark_first_boot();
     }
 
+    pub fn control(&self) -> &Arc<dyn Control> {
+        &self.control
+    }
+
+    /// The current ring, with the view that it belongs to.
+    pub fn ring_and_view(&self) -> Option<(Arc<Placement>, Arc<View>)> {
+        let inner = self.inner.read();
+        Some((inner.rings.latest()?.clone(), inner.view.clone()?))
+    }
+
     pub fn me(&self) -> NodeId {
         self.me
     }

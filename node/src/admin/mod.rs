@@ -254,7 +254,7 @@ struct DrainQuery {
     node: Option<u64>,
 }
 
-/// Makes a node drain and exit, as on SIGTERM.
+/// Makes a node drain, move its data to other nodes, and exit.
 async fn drain(
     State(state): State<AdminState>,
     Query(query): Query<DrainQuery>,
@@ -315,6 +315,9 @@ pub(crate) struct StatusAndProblems {
     pub status: Status,
     #[serde(flatten)]
     pub problems: problems::Problems,
+    /// Present once the node has begun to move its stores' data to other nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moving: Option<forebay_cache::MoveProgress>,
 }
 
 async fn status(State(state): State<AdminState>) -> Json<StatusAndProblems> {
@@ -355,7 +358,7 @@ async fn status(State(state): State<AdminState>) -> Json<StatusAndProblems> {
         copies: backup_statuses(&state),
         fleet: state.fleet.as_ref().map(Fleet::status),
     };
-    Json(StatusAndProblems { status, problems })
+    Json(StatusAndProblems { status, problems, moving: state.health.transfers.get().and_then(|it| it.progress()) })
 }
 
 /// The destinations with a backup or an error. Only the leader writes backups.

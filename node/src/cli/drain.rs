@@ -5,15 +5,16 @@ use std::time::Duration;
 use anyhow::Context as _;
 
 use super::node::{Node, check_status};
-use crate::admin::Status;
+use crate::admin::{Status, StatusAndProblems, doctor::diagnose::bytes};
 
 const EXAMPLES: &str = "\
 Examples:
   forebay drain
   forebay drain --admin 10.0.0.12:9049
 
-The node fails its health check, moves its clients to other nodes and exits, as on SIGTERM. Clients pause for well
-under a second.
+The node fails its health check, moves its clients and its cached data to other nodes, and exits, within its
+--drain-seconds. Clients pause for well under a second. To restart a node with its disk, send it SIGTERM instead, which
+moves no data.
 Exit status: 0 the node has stopped (with --no-wait: the drain has started).";
 /// Interval between polls of the drain's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -41,10 +42,16 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     }
     let mut last_printed = None;
     while let Ok(response) = minreq::get(format!("http://{admin}/status")).with_timeout(5).send() {
-        if let Ok(status) = serde_json::from_str::<Status>(response.as_str().unwrap_or_default())
-            && last_printed.replace(status.clients) != Some(status.clients)
-        {
-            eprintln!("{} clients remaining", status.clients);
+        let text = response.as_str().unwrap_or_default();
+        let moving = serde_json::from_str::<StatusAndProblems>(text).ok().and_then(|it| it.moving);
+        if let Ok(status) = serde_json::from_str::<Status>(text) {
+            let percent = moving.map(|it| (it.done_bytes * 100).checked_div(it.bytes).unwrap_or(100));
+            if last_printed.replace((status.clients, percent)) != Some((status.clients, percent)) {
+                let data = moving
+                    .zip(percent)
+                    .map(|(it, percent)| format!(", {percent} % of {} moved", bytes(it.bytes as f64)));
+                eprintln!("{} clients remaining{}", status.clients, data.unwrap_or_default());
+            }
         }
         std::thread::sleep(POLL_INTERVAL);
     }

@@ -378,12 +378,19 @@ async fn serve(
         }
         std::future::pending().await
     };
+    let mut is_interrupted = false;
     tokio::select! {
         () = reloading => {}
         _ = terminate.recv() => tracing::info!("received SIGTERM; draining"),
         _ = interrupt.recv() => tracing::info!("received SIGINT; draining"),
-        () = health.drain_requested() => tracing::info!("drain requested"),
-        left = until_terminating(fleet.as_ref()) => if let Some(left) = left { node.limit_drain(left) },
+        () = health.drain_requested() => {
+            tracing::info!("drain requested");
+            node.leave_for_good();
+        }
+        left = until_terminating(fleet.as_ref()) => {
+            is_interrupted = left.inspect(|left| node.limit_drain(*left)).is_some();
+            node.leave_for_good();
+        }
         removed = removed => {
             node.close_metadata().await;
             return Err(removed);
@@ -393,8 +400,27 @@ async fn serve(
             anyhow::bail!("{reason}");
         }
     }
-    node.drain().await;
-    finish_lifecycle(fleet, &mut terminate, &mut interrupt).await
+    // A signal or a Spot notice cuts a long drain short, so that the node still departs and closes its stores.
+    let (hurry, mut is_signalled) = (node.hurry(), false);
+    let hurrying = async {
+        tokio::select! {
+            _ = terminate.recv() => is_signalled = true,
+            _ = interrupt.recv() => is_signalled = true,
+            () = until_out_of_time(fleet.as_ref().filter(|_| !is_interrupted)) => {}
+        }
+        hurry.cancel();
+        std::future::pending().await
+    };
+    tokio::select! {
+        () = node.drain() => {}
+        () = hurrying => {}
+    }
+    finish_lifecycle(fleet.filter(|_| !is_signalled), &mut terminate, &mut interrupt).await
+}
+
+async fn until_out_of_time(fleet: Option<&Fleet>) {
+    let Some(fleet) = fleet else { return std::future::pending().await };
+    tokio::time::sleep(fleet.until_interrupted().await.saturating_sub(crate::drain::SHUTDOWN_RESERVE)).await;
 }
 
 /// Re-executes the program with the same arguments, as a supervisor would. Returns only on failure.

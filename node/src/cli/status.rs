@@ -38,7 +38,7 @@ pub struct Arguments {
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let text = fetch(arguments.admin, "/status", 5)?;
     let mut body: serde_json::Value = serde_json::from_str(&text).context("cannot decode the node's status")?;
-    let StatusAndProblems { status, problems } =
+    let StatusAndProblems { status, problems, .. } =
         serde_json::from_str(&text).context("cannot decode the node's status")?;
     // A node of an earlier release has no list for the cluster.
     let of_cluster = fetch(arguments.admin, "/v1/problems", 5).ok().and_then(|text| serde_json::from_str(&text).ok());

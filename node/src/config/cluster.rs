@@ -144,7 +144,7 @@ impl ClusterFlags {
             Some(other) => return Err(ConfigError(format!("failover is {other}; it must be adopt or reclaim"))),
         };
         let drain = merged.drain_seconds.unwrap_or(DEFAULT_DRAIN_SECONDS);
-        in_range("drain_seconds", drain, 10, 3600)?;
+        in_range("drain_seconds", drain, 10, 10_800)?;
         if let Some(invalid) = merged.imds.as_ref().filter(|imds| !imds.starts_with("http://")) {
             return Err(ConfigError(format!(
                 "imds is {invalid:?}; it must be http://ADDRESS, such as http://169.254.169.254"

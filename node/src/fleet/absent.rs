@@ -29,6 +29,10 @@ impl Fleet {
         match *self {}
     }
 
+    pub(crate) async fn until_interrupted(&self) -> Duration {
+        match *self {}
+    }
+
     pub fn monitor(&self, _node: MonitoredNode) {
         match *self {}
     }

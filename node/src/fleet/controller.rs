@@ -56,6 +56,11 @@ impl Fleet {
         self.controller.until_terminating().await
     }
 
+    /// Waits for a Spot interruption notice. Returns the time left.
+    pub(crate) async fn until_interrupted(&self) -> Duration {
+        self.controller.until_interrupted().await
+    }
+
     /// Registers the node with the controller, just before it starts serving.
     pub fn monitor(&self, node: MonitoredNode) {
         self.controller.monitor(Arc::new(node), self.publisher.clone());

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use forebay_cache::handoff::HandoffReceiver;
+use forebay_cache::{Transfers, handoff::HandoffReceiver};
 use forebay_cluster::{control::ThisNode, membership::Cluster};
 use forebay_coherence::coherence::Coherence;
 use forebay_idmap::IdMap;
@@ -11,11 +11,14 @@ use forebay_meta::state::Identity;
 use crate::{
     config::{Config, Interop},
     encryption,
+    fleet::Fleet,
     source::{
         cluster_budget,
         network::{ClusterServices, RemoteSources},
     },
 };
+
+const RISK_POLL: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// Opens the cache, and in a cluster starts the coherence protocol. Sources are connected when their exports are
 /// opened.
@@ -55,14 +58,27 @@ fn configure_tls(network: &RemoteSources, config: &Config, interop: &Interop) ->
     Ok(())
 }
 
-/// Starts watching the sources, sharing their budgets, serving chunks, and receiving the chunks of draining nodes.
-pub(super) fn serve_peers(cluster: &Cluster, network: &Arc<RemoteSources>) {
+/// Starts watching the sources, sharing their budgets, serving chunks, and exchanging them with other nodes.
+pub(super) fn serve_peers(cluster: &Cluster, network: &Arc<RemoteSources>) -> Option<Arc<Transfers>> {
     cluster.watch_file_servers(network.clone());
     cluster.run(cluster_budget::run(ThisNode::clone(cluster), network.clone()));
     if let Some(chunks) = network.chunks() {
         cluster.serve_chunks(chunks);
     }
-    if let (Some(cache), Some(coherence)) = (network.cache(), network.coherence()) {
-        HandoffReceiver::begin(cluster, coherence.clone(), cache.clone());
+    let (cache, coherence) = (network.cache()?, network.coherence()?);
+    HandoffReceiver::begin(cluster, coherence.clone(), cache.clone());
+    let transfers = Transfers::new(cache.clone(), cluster.peers.clone(), coherence.clone());
+    transfers.handlers().into_iter().for_each(|(topic, handler)| cluster.register(topic, handler));
+    let copying = cache.has_store().then(|| transfers.clone())?;
+    cluster.run(async move { copying.keep_copies().await });
+    Some(transfers)
+}
+
+/// Copies the stores' data to other nodes when EC2 recommends a rebalance. The node serves on.
+pub(super) async fn move_out_when_at_risk(fleet: Fleet, transfers: Arc<Transfers>) {
+    while !fleet.status().at_risk {
+        tokio::time::sleep(RISK_POLL).await;
     }
+    tracing::info!("rebalance recommendation received; copying the cache to other nodes");
+    transfers.copy_out().await;
 }

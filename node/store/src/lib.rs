@@ -23,8 +23,10 @@ use bytes::Bytes;
 use forebay_telemetry::metrics::Count;
 use parking_lot::Mutex;
 
+mod claim;
 mod compat;
 mod epochs;
+mod exchange;
 mod inherited;
 pub mod key;
 pub mod metrics;
@@ -36,6 +38,7 @@ mod tests;
 mod unread;
 mod weight;
 
+pub use claim::{Claim, StoredChunk};
 use inherited::{Inherited, MARKER_INDEX};
 pub use key::{CHUNK_MAX, ChunkKey, Fill, Placement, Present, Removed, ResidentChunk, Tier};
 use metrics::CacheMetrics;
@@ -220,6 +223,7 @@ impl Cache {
         let (bytes, notice) = self.ram.read(key)?;
         match notice {
             Notice::Nothing => {}
+            Notice::Reread => self.record_read(key),
             Notice::Reused => {
                 self.record_read(key);
                 self.sample(key, bytes.len()).into_iter().for_each(|it| self.forecaster.lock().record_reuse(it));
@@ -454,8 +458,8 @@ impl Cache {
     /// content. `placement` is that of the file's chunks.
     pub fn inherit(&self, file: u128, (from, to): (u64, u64), placement: Placement) {
         let stored = self.inherited.version(file, from);
-        let store = self.stores.running().find(|store| store.has_version(file, stored));
-        if store.is_some() || self.ram.has_version(file, stored) {
+        let store = self.stores.running().find(|store| store.versions(file).contains(&stored));
+        if store.is_some() || self.ram.versions(file).contains(&stored) {
             let (marker, data) = self.inherited.insert(file, to, stored);
             store.into_iter().for_each(|store| store.write_marker(marker, data.clone(), placement));
         }

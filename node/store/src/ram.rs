@@ -46,6 +46,10 @@ const FILE_SHARDS: usize = 64;
 /// A chunk is frozen after it has been sent this many times. Freezing costs about what that many zero-copy sends save.
 const SENT_BEFORE_FROZEN: usize = 4;
 
+/// This many hits are reported as [`Notice::Reread`], each this many seconds after the use before it.
+const REREADS: u8 = 2;
+const REREAD_AFTER_SECONDS: u64 = 2;
+
 #[derive(Clone, Debug)]
 struct Entry {
     bytes: Bytes,
@@ -54,12 +58,17 @@ struct Entry {
     sent: Option<Arc<AtomicUsize>>,
     /// The epoch of its insertion, or of the last hit that was reported as [`Notice::Reused`].
     epoch: u32,
+    /// The remaining hits to report as [`Notice::Reread`], and the earliest time for the next.
+    rereads: u8,
+    reread_at: u64,
 }
 
 /// What a hit means for the NVMe store.
 #[derive(Debug)]
 pub(crate) enum Notice {
     Nothing,
+    /// A later use within the same epochs, which in a large store last for hours.
+    Reread,
     Reused,
     /// The first read of a prefetched chunk, which has evicted these entries.
     FirstRead(Placement, Evicted),
@@ -174,15 +183,20 @@ impl Ram {
             return self.read_unread(key);
         }
         let epoch = self.epochs.now();
-        if epoch.saturating_sub(entry.epoch) < REUSE_AFTER {
+        let is_reused = epoch.saturating_sub(entry.epoch) >= REUSE_AFTER;
+        if !is_reused && (entry.rereads == 0 || (self.clock)() < entry.reread_at) {
             return Some((entry.bytes, Notice::Nothing));
         }
         let _no_insertions = self.files(key.file).lock();
-        if let Some(current) = self.cache.peek(key) {
-            // The weight is unchanged, so this evicts nothing.
-            let _ = self.cache.replace(*key, Entry { epoch, ..current }, true);
-        }
-        Some((entry.bytes, Notice::Reused))
+        let Some(current) = self.cache.peek(key).filter(|it| (it.epoch, it.rereads) == (entry.epoch, entry.rereads))
+        else {
+            return Some((entry.bytes, Notice::Nothing));
+        };
+        let (rereads, reread_at) = (current.rereads.saturating_sub(1), (self.clock)() + REREAD_AFTER_SECONDS);
+        let epoch = if is_reused { epoch } else { current.epoch };
+        // The weight is unchanged, so this evicts nothing.
+        let _ = self.cache.replace(*key, Entry { epoch, rereads, reread_at, ..current }, true);
+        Some((entry.bytes, if is_reused { Notice::Reused } else { Notice::Reread }))
     }
 
     fn read_unread(&self, key: &ChunkKey) -> Option<(Bytes, Notice)> {
@@ -282,12 +296,14 @@ impl Ram {
     }
 
     fn freeze(&self, key: &ChunkKey) {
-        let Some(Entry { bytes, expires, sent: Some(sent), epoch }) = self.cache.peek(key) else { return };
+        let Some(Entry { bytes, sent: Some(sent), .. }) = self.cache.peek(key) else { return };
         let Some(bytes) = freeze(&bytes) else { return };
         let _no_insertions = self.files(key.file).lock();
-        if self.cache.peek(key).and_then(|entry| entry.sent).is_some_and(|now| Arc::ptr_eq(&now, &sent)) {
+        if let Some(current) =
+            self.cache.peek(key).filter(|it| it.sent.as_ref().is_some_and(|now| Arc::ptr_eq(now, &sent)))
+        {
             // The weight is unchanged, so this evicts nothing. It fails if the entry has just been evicted.
-            let _ = self.cache.replace(*key, Entry { bytes, expires, sent: None, epoch }, true);
+            let _ = self.cache.replace(*key, Entry { bytes, sent: None, ..current }, true);
         }
     }
 
@@ -309,7 +325,8 @@ impl Ram {
         expires: Option<u64>,
     ) -> Evicted {
         let sent = (bytes.len() >= ZERO_COPY_MIN && !is_frozen(&bytes)).then(Arc::default);
-        let entry = Entry { bytes, expires: expiry(expires), sent, epoch: self.epochs.now() };
+        let (epoch, reread_at) = (self.epochs.now(), (self.clock)() + REREAD_AFTER_SECONDS);
+        let entry = Entry { bytes, expires: expiry(expires), sent, epoch, rereads: REREADS, reread_at };
         let evicted = Evicted(self.cache.insert_with_lifecycle(key, entry));
         if self.cache.contains_key(&key) {
             let chunks = files.entry(key.file).or_default();
@@ -384,8 +401,10 @@ impl Ram {
             .collect()
     }
 
-    pub(crate) fn has_version(&self, file: u128, version: u64) -> bool {
-        self.files(file).lock().get(&file).is_some_and(|chunks| chunks.iter().any(|(listed, _)| *listed == version))
+    pub(crate) fn versions(&self, file: u128) -> Vec<u64> {
+        let mut versions: Vec<_> = self.files(file).lock().get(&file).into_iter().flatten().map(|it| it.0).collect();
+        versions.dedup();
+        versions
     }
 
     /// All cached chunks.

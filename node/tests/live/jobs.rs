@@ -35,7 +35,7 @@ fn cluster(options: &'static str, cache_mib: u64, files: &[(String, u64)]) -> Fa
     farm
 }
 
-fn sum(metrics: &str, name: &str) -> u64 {
+pub(super) fn sum(metrics: &str, name: &str) -> u64 {
     let values = metrics.lines().filter(|line| line.split([' ', '{']).next() == Some(name));
     values.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap() as u64).sum()
 }

@@ -9,6 +9,7 @@ mod operations;
 mod page;
 mod problems;
 mod terminal;
+mod transfers;
 
 use std::{
     net::SocketAddr,

@@ -1,7 +1,6 @@
 //! What the cache of a cluster's node needs from the other nodes.
 
 use std::{
-    ops::Range,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -9,71 +8,18 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
-use bytes::Bytes;
 use forebay_coherence::coherence::Coherence;
 use forebay_meta::state::NodeId;
 use forebay_store::ChunkKey;
 
-use super::source::ClusterSource;
+use super::{
+    search::Search,
+    source::ClusterSource,
+    transport::{ChunkPeers, hedge_after},
+};
 
-/// A read is hedged to the source after this multiple of the peer's 95th-percentile latency, within the bounds below.
-/// Hedging sooner would fetch data twice whenever nodes are busy.
-const HEDGE_FACTOR: u32 = 4;
-const HEDGE_MIN: Duration = Duration::from_millis(250);
-const HEDGE_MAX: Duration = Duration::from_secs(2);
 /// The number of chunks for which a recent fetch from a peer is recorded.
 const RECENT_SLOTS: usize = 32 << 10;
-
-/// The result of requesting a chunk from a peer.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PeerFetch {
-    Here(Bytes),
-    Miss,
-    /// The peer is unreachable or cannot provide the chunk.
-    Gone,
-    /// The peer did not respond in time.
-    Late,
-    /// Another node owns the chunk, in a ring that this node has not seen yet.
-    Elsewhere,
-}
-
-/// A request for a chunk that the stripe owner may have to fill first.
-#[derive(Clone, Debug)]
-pub struct ChunkRequest {
-    pub key: ChunkKey,
-    /// The expected length in bytes.
-    pub length: u64,
-    /// The request is read-ahead, so no client is waiting yet.
-    pub ahead: bool,
-    /// What the owner needs for a fill: an encoded `FileRequest::Pull` with its export.
-    pub how: Bytes,
-    /// How long to wait for either the chunk or the notice that a fill has begun.
-    pub patience: Duration,
-}
-
-/// The transport for fetching chunks from peers.
-#[async_trait]
-pub trait ChunkPeers: Send + Sync + 'static {
-    /// Fetches a chunk of `length` bytes from a peer's cache.
-    async fn fetch(&self, from: NodeId, epoch: u64, key: ChunkKey, length: u64, is_readahead: bool) -> PeerFetch;
-
-    /// As [`ChunkPeers::fetch`], but on a miss the peer fills the chunk from the source. `Miss` means that it cannot do
-    /// so in this request.
-    async fn want(&self, from: NodeId, epoch: u64, request: ChunkRequest) -> PeerFetch {
-        let ChunkRequest { key, length, ahead: is_readahead, patience: timeout, .. } = request;
-        let fetched = self.fetch(from, epoch, key, length, is_readahead);
-        tokio::time::timeout(timeout, fetched).await.unwrap_or(PeerFetch::Late)
-    }
-
-    /// Fetches a range of a chunk from a peer's cache, if the transport can.
-    async fn fetch_part(&self, _from: NodeId, _epoch: u64, _key: ChunkKey, _range: Range<u32>) -> PeerFetch {
-        PeerFetch::Miss
-    }
-
-    /// A peer's 95th-percentile latency, if there are enough samples.
-    fn usual_time(&self, node: NodeId) -> Option<Duration>;
-}
 
 /// The access of a [`CachedSource`] to the rest of its cluster.
 #[derive(Clone)]
@@ -81,6 +27,7 @@ pub struct ClusterContext {
     /// The source, with requests routed through file owners.
     pub source: Arc<ClusterSource>,
     pub chunks: Arc<dyn ChunkPeers>,
+    pub(super) search: Arc<Search>,
 
     /// Hashes of chunks that were recently fetched from peers. A chunk that is fetched again is also cached on NVMe.
     recent: Arc<[AtomicU64]>,
@@ -89,7 +36,9 @@ pub struct ClusterContext {
 impl ClusterContext {
     pub fn new(source: Arc<ClusterSource>, chunks: Arc<dyn ChunkPeers>) -> Self {
         let recent = (0..RECENT_SLOTS).map(|_| AtomicU64::new(0)).collect();
-        Self { source, chunks, recent }
+        let search = Search::new(source.coherence().clone(), chunks.clone());
+        source.search_with(search.clone());
+        Self { source, chunks, search, recent }
     }
 
     pub fn coherence(&self) -> &Arc<Coherence> {
@@ -97,8 +46,7 @@ impl ClusterContext {
     }
 
     pub(crate) fn hedge_after(&self, node: NodeId) -> Duration {
-        let p95 = self.chunks.usual_time(node).unwrap_or(HEDGE_MAX);
-        p95.saturating_mul(HEDGE_FACTOR).clamp(HEDGE_MIN, HEDGE_MAX)
+        hedge_after(&*self.chunks, node)
     }
 
     /// Records that a chunk came from a peer, and returns whether it did so recently before.

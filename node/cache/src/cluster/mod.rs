@@ -2,7 +2,11 @@
 
 pub(crate) mod context;
 pub mod handoff;
+mod layout;
 mod ownership;
 mod peers;
 mod replies;
+mod search;
 pub(crate) mod source;
+pub(crate) mod transfer;
+pub(crate) mod transport;

@@ -19,7 +19,11 @@ use forebay_vfs::{
     remote::{DataRead, LookupOptions, LookupResult, LookupTarget, Page, Purpose, RemoteSource, RequestContext},
 };
 
-use super::context::{ChunkRequest, ClusterContext, PeerFetch};
+use super::{
+    context::ClusterContext,
+    search::Wanted,
+    transport::{ChunkRequest, PeerFetch},
+};
 use crate::{
     CHUNK,
     counters::CachedCounters,
@@ -88,8 +92,14 @@ impl Ownership for ClusterContext {
             else {
                 return OwnerFetch::Mine;
             };
+            if chunk.is_stable
+                && let Some(bytes) = self.search.fetch_nearby(node, chunk.key, chunk.length()).await
+            {
+                return OwnerFetch::Data { bytes, is_repeated: self.record_peer_fetch(&chunk.key) };
+            }
             match self.want(ctx, chunk, node, counters).await {
                 PeerFetch::Here(bytes) => {
+                    self.search.count(node, bytes.len());
                     return OwnerFetch::Data { bytes, is_repeated: self.record_peer_fetch(&chunk.key) };
                 }
                 PeerFetch::Elsewhere => self.coherence().wait_to_retry().await,
@@ -105,19 +115,24 @@ impl Ownership for ClusterContext {
         let fetched = self.chunks.fetch_part(node, self.coherence().epoch(), key, range);
         let fetched = tokio::time::timeout(self.hedge_after(node), fetched).await;
         match checked(length, fetched.unwrap_or(PeerFetch::Late), counters) {
-            PeerFetch::Here(part) => PartFetch::Data(part),
+            PeerFetch::Here(part) => {
+                self.search.count(node, part.len());
+                PartFetch::Data(part)
+            }
             PeerFetch::Miss | PeerFetch::Elsewhere => PartFetch::Miss,
             PeerFetch::Late | PeerFetch::Gone => PartFetch::Unavailable,
         }
     }
 
-    async fn fetch_from_former_owner(&self, chunk: &ChunkSpec, counters: &CachedCounters) -> Option<Bytes> {
-        for node in self.coherence().former_data_owners(FileKey::of_digest(chunk.key.file), chunk.offset()) {
-            if let PeerFetch::Here(bytes) = self.fetch_cached(node, chunk, false, counters).await {
-                return Some(bytes);
-            }
-        }
-        None
+    fn take_found(&self, file: u128) -> bool {
+        self.source.take_found(file)
+    }
+
+    async fn fetch_from_any_peer(&self, chunk: &ChunkSpec) -> Option<Bytes> {
+        let (ChunkKey { file, version, index }, length) = (chunk.key, chunk.length() as u32);
+        let found =
+            self.search.fetch(&[Wanted { file, index, version: Some((version, length)) }], length).await.pop()??;
+        Some(found.1).filter(|bytes| found.0 == version && bytes.len() == length as usize)
     }
 
     async fn expire_peers(&self, scopes: &[Expiry]) {

@@ -70,6 +70,11 @@ impl ChunkPeers for Peers {
         to_peer_fetch(trace::client_span("fetch chunk", from.0, fetched).await)
     }
 
+    async fn fetch_offered(&self, from: NodeId, epoch: u64, key: ChunkKey, length: u64) -> PeerFetch {
+        let fetch = whole_chunk(key, length, true).map(|fetch| Fetch { priority: Priority::Background, ..fetch });
+        send(self, from, epoch, fetch).await
+    }
+
     async fn fetch_part(&self, from: NodeId, epoch: u64, key: ChunkKey, range: Range<u32>) -> PeerFetch {
         let range = ChunkRange::new(range.start, range.end - range.start);
         let fetch = whole_chunk(key, 1, false).zip(range).map(|(fetch, range)| Fetch { range, ..fetch });

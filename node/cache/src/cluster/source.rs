@@ -36,10 +36,14 @@ use forebay_vfs::{
 };
 
 use self::intents::end_all;
-use super::replies::{lookup_result, origin_of};
+use super::{
+    replies::{lookup_result, origin_of},
+    search::Search,
+};
 use crate::policy::{changed_within, version_of};
 
 mod intents;
+mod small_files;
 
 type Result<T, E = SourceError> = std::result::Result<T, E>;
 
@@ -66,6 +70,9 @@ pub struct ClusterSource {
     writes: SharedIntents,
     /// The export's cache, which computes object keys. Set after the cache is constructed.
     cache: std::sync::OnceLock<std::sync::Weak<dyn ExportCache>>,
+    search: std::sync::OnceLock<Arc<Search>>,
+    /// Small files whose data has just come from another node instead of the source.
+    found: quick_cache::sync::Cache<u128, ()>,
 }
 
 impl std::fmt::Debug for ClusterSource {
@@ -90,7 +97,8 @@ impl ClusterSource {
         // The name is unambiguous, because a URL contains no space.
         let name = format!("{export} {url}");
         let (writes, cache) = (SharedIntents::default(), std::sync::OnceLock::new());
-        Arc::new(Self { direct, coherence, name, writes, cache })
+        let found = quick_cache::sync::Cache::with_weighter(1, TARGETS_MAX as u64, quick_cache::UnitWeighter);
+        Arc::new(Self { direct, coherence, name, writes, cache, search: std::sync::OnceLock::new(), found })
     }
 
     /// The source's cluster-wide name.
@@ -192,6 +200,9 @@ impl ClusterSource {
         match self.coherence.request_owner(node, &self.name, request).await {
             Some(Ok(Response::Seen(replies))) if self.should_bypass(ctx, &replies) => Err(Fallback::Source),
             Some(Ok(Response::Seen(replies))) if replies.len() == calls.len() => {
+                let data = replies.iter().flatten().filter_map(|reply| reply.object.as_ref().ok()?.data.as_ref());
+                let bytes: usize = data.map(Bytes::len).sum();
+                self.search.get().filter(|_| bytes > 0).into_iter().for_each(|search| search.count(node, bytes));
                 let results = calls.into_iter().zip(replies);
                 let convert =
                     |((index, target, pending), reply): (
@@ -251,13 +262,10 @@ impl ClusterSource {
             self.key(id).is_ok_and(|key| self.coherence.is_changing(key))
         };
         let changing: Vec<bool> = targets.iter().map(changing).collect();
-        let mut results = match targets {
-            [target] => {
-                self.wait_to_expose(target).await;
-                vec![self.direct.lookup_attributes(ctx, target, opts).await]
-            }
-            targets => self.direct.lookup_attributes_many(ctx, targets, opts).await?,
-        };
+        if let [target] = targets {
+            self.wait_to_expose(target).await;
+        }
+        let mut results = self.lookup_with_peers_data(ctx, targets, opts).await?;
         let mut versions = Vec::with_capacity(results.len());
         for (result, LookupTarget::Object(id) | LookupTarget::Name(id, _)) in results.iter().zip(targets) {
             let Ok(result) = result else { continue };

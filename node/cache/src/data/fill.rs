@@ -1,4 +1,4 @@
-//! Where a missing chunk comes from. Its stripe owner fills it, from a former owner or else from the source, and other
+//! Where a missing chunk comes from. Its stripe owner fills it, from any node that has it or else from the source, and other
 //! nodes fetch it from there.
 //!
 //! Invariant: while the stripe owner is reachable and responsive, only it reads from the source. Otherwise it is
@@ -158,7 +158,7 @@ impl DataCache {
             return (Ok(Fetched { bytes, matches: true, origin: ChunkOrigin::Source }), None);
         }
         if chunk.is_stable
-            && let Some(bytes) = self.context.ownership.fetch_from_former_owner(chunk, &self.context.counters).await
+            && let Some(bytes) = self.context.ownership.fetch_from_any_peer(chunk).await
         {
             return self.of_peer(chunk, bytes, true);
         }

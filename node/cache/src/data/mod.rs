@@ -532,6 +532,9 @@ impl DataCache {
                 let origin = if fill == Fill::Guess { ChunkOrigin::PeerGuess } else { ChunkOrigin::Peer };
                 file.state().set_unread_origin(0, origin);
                 self.context.counters.peer_bytes.increment(length);
+            } else if self.context.ownership.take_found(file.key()) {
+                file.state().set_unread_origin(0, ChunkOrigin::Peer);
+                self.context.counters.peer_bytes.increment(length);
             }
             self.insert_chunk(key, data.bytes.clone(), self.placement(durable), fill).await;
         }

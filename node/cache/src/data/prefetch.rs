@@ -138,15 +138,16 @@ impl DataCache {
         }
     }
 
-    /// Starts fetching the first chunk of a large file.
+    /// Starts fetching the first chunk of a large file. Until it is read, it counts as fetched for its header alone.
     pub(crate) fn prefetch_head(self: &Arc<Self>, user: &Credentials, file: &Arc<CachedFile>, mechanism: Mechanism) {
         if self.readahead_max() > 0
             && file.state().is_head_worth_prefetching()
             && self.context.ledger.may_widen()
             && let Some(target) = self.target(file, 0)
             && let Ok(permit) = self.readahead_permits.clone().try_acquire_owned()
+            && self.speculate(user, file, target, (mechanism, Fill::Guess), permit)
         {
-            self.speculate(user, file, target, (mechanism, Fill::Guess), permit);
+            self.context.ledger.record_widening();
         }
     }
 
@@ -183,7 +184,7 @@ impl DataCache {
         target: ChunkTarget,
         (mechanism, fill): (Mechanism, Fill),
         guard: impl Send + 'static,
-    ) {
+    ) -> bool {
         let (key, index) = (file.key().into(), target.key.index);
         // The use of a predicted file is reported with its OPEN, and that of any other chunk with its first READ.
         let item = if mechanism == Mechanism::ReadAhead { Item::Chunk(key, index) } else { Item::Head(key) };
@@ -192,11 +193,14 @@ impl DataCache {
             Fill::Guess => self.guess_cost(data_cost(target.length), target.length),
             _ => Some(self.cost(data_cost(target.length), target.length)),
         };
-        if !self.is_fetching(&target) && cost.is_some_and(|cost| self.context.ledger.issue(item, mechanism, cost)) {
+        let is_issued =
+            !self.is_fetching(&target) && cost.is_some_and(|it| self.context.ledger.issue(item, mechanism, it));
+        if is_issued {
             self.context.counters.ahead_chunks.increment(1);
             file.state().set_unread(index);
             drop(self.fetch(speculative(user), file, ChunkTarget { fill, ..target }, guard));
         }
+        is_issued
     }
 
     /// Shows a small file's owner that a client uses what this node has prefetched from it, by reading one byte. A full
@@ -214,6 +218,10 @@ impl DataCache {
         if origin == ChunkOrigin::Widened {
             self.context.ledger.record_widening_use();
             return None;
+        }
+        if index == 0 && !file.is_small() {
+            // An isolated read is charged again.
+            self.context.ledger.refund_widening();
         }
         if origin == ChunkOrigin::PeerGuess {
             self.report_first_read(file);

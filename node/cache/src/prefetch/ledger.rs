@@ -244,6 +244,10 @@ impl Ledger {
         self.accounts.lock().widening.spend(CHUNK);
     }
 
+    pub(crate) fn refund_widening(&self) {
+        self.accounts.lock().widening.earn(CHUNK);
+    }
+
     /// Records a second read of such a chunk. Widening continues while a quarter of the chunks get one.
     pub(crate) fn record_widening_use(&self) {
         self.accounts.lock().widening.earn(u64::from(REWARD) * CHUNK);

@@ -68,7 +68,7 @@ impl Core {
     }
 
     /// Whether new chunks displace others: the log has wrapped, and removals have left little dead space.
-    fn is_full(&self) -> bool {
+    pub(super) fn is_full(&self) -> bool {
         let usage = self.index.usage();
         self.has_wrapped && usage.bytes - usage.pinned_bytes >= self.unpinned_space() / 4 * 3
     }
@@ -95,7 +95,7 @@ impl Store {
     /// Records a read of a chunk that was served from RAM. Returns whether this store has it.
     pub(crate) fn record_read(&self, key: &ChunkKey) -> bool {
         let mut core = self.core.lock();
-        let (is_stored, now) = (self.touch(&mut core, key), self.ram.epochs.now());
+        let (is_stored, now) = (self.count_use(&mut core, key, true), self.ram.epochs.now());
         if !is_stored && core.ghosts.take(key, now).is_some() {
             core.ghosts.insert(key, now, now);
         }
@@ -103,8 +103,19 @@ impl Store {
     }
 
     pub(super) fn touch(&self, core: &mut Core, key: &ChunkKey) -> bool {
+        // In a full store the several READs of one chunk must not make it look hot.
+        self.count_use(core, key, !core.has_wrapped)
+    }
+
+    /// A use that is not known to be `is_separate` from the last one counts only in a later epoch.
+    fn count_use(&self, core: &mut Core, key: &ChunkKey, is_separate: bool) -> bool {
         let now = self.ram.epochs.now();
-        let before = core.index.change(key, |chunk| chunk.read(now));
+        let before = core.index.change(key, |chunk| match chunk.read(now) {
+            read if !is_separate && chunk.used == now => {
+                read.with_count(chunk.uses(now).max(1)).offered(chunk.is_offered())
+            }
+            read => read,
+        });
         before.inspect(|chunk| self.ram.epochs.advance(if chunk.used == now { 0 } else { chunk.footprint() })).is_some()
     }
 

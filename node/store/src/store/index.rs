@@ -14,16 +14,25 @@ use std::{
 use hashbrown::HashTable;
 
 use super::{
-    super::key::ChunkKey,
+    super::{claim::HOT_USES, key::ChunkKey},
     layout::{self, BLOCK},
 };
 
-const SHARDS: usize = 256;
+pub(super) const SHARDS: usize = 256;
 const LENGTH_BITS: u32 = 24;
 const LENGTH_MASK: u32 = (1 << LENGTH_BITS) - 1;
 const PINNED: u32 = 1 << 24;
 const HIT: u32 = 1 << 25;
 const UNREAD: u32 = 1 << 26;
+/// The chunk has been offered to the other node that should have it.
+const OFFERED: u32 = 1 << 27;
+/// The chunk is a copy of another node's, and has not been read here. With `HIT` it is protected.
+const COPY: u32 = 1 << 28;
+/// The top bits count the chunk's recent uses.
+const COUNT_SHIFT: u32 = 29;
+pub(crate) const COUNT_MAX: u32 = u32::MAX >> COUNT_SHIFT;
+/// A count halves in this many epochs, and a chunk that is in use is offered again as often.
+pub(crate) const HALF_LIFE: u32 = 16;
 
 /// How often a chunk has been read since it was fetched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +40,10 @@ pub(crate) enum Uses {
     None,
     One,
     Several,
+    /// The chunk is a copy of another node's. Eviction treats a protected one as reused, and no pin applies to either.
+    Copy {
+        is_protected: bool,
+    },
 }
 
 /// A chunk's location, length, flags and expiry time.
@@ -58,15 +71,50 @@ impl Chunk {
         let flags = match uses {
             Uses::None => UNREAD,
             Uses::One => 0,
+            Uses::Copy { is_protected: false } => COPY,
             Uses::Several => HIT,
+            Uses::Copy { is_protected: true } => HIT | COPY,
         };
-        Self { used: epoch, length_and_flags: self.length_and_flags | flags, ..self }
+        let count = self.uses(epoch).max(matches!(uses, Uses::One | Uses::Several).into());
+        Self { used: epoch, length_and_flags: self.length_and_flags & !COPY | flags, ..self }.with_count(count)
     }
 
     /// This entry after a read in `epoch`.
     pub(super) fn read(self, epoch: u32) -> Self {
-        let flags = self.length_and_flags;
-        Self { used: epoch, length_and_flags: if flags & UNREAD == 0 { flags | HIT } else { flags & !UNREAD }, ..self }
+        let mut flags = self.length_and_flags & !COPY;
+        flags = if flags & UNREAD == 0 { flags | HIT } else { flags & !UNREAD };
+        let count = self.uses(epoch) + 1;
+        if epoch / HALF_LIFE != self.used / HALF_LIFE || count == u32::from(HOT_USES) {
+            flags &= !OFFERED;
+        }
+        Self { used: epoch, length_and_flags: flags, ..self }.with_count(count)
+    }
+
+    pub(super) fn with_count(self, count: u32) -> Self {
+        let flags = self.length_and_flags & !(COUNT_MAX << COUNT_SHIFT);
+        Self { length_and_flags: flags | count.min(COUNT_MAX) << COUNT_SHIFT, ..self }
+    }
+
+    /// The number of its recent uses, as of `epoch`.
+    pub(super) fn uses(&self, epoch: u32) -> u32 {
+        (self.length_and_flags >> COUNT_SHIFT).checked_shr(epoch.saturating_sub(self.used) / HALF_LIFE).unwrap_or(0)
+    }
+
+    /// Whether clients had read it more than once when it was last used.
+    pub(super) fn was_reread(&self) -> bool {
+        self.uses(self.used) > 1
+    }
+
+    pub(super) fn is_offered(&self) -> bool {
+        self.length_and_flags & OFFERED != 0
+    }
+
+    pub(super) fn offered(self, is_offered: bool) -> Self {
+        Self { length_and_flags: self.length_and_flags & !OFFERED | if is_offered { OFFERED } else { 0 }, ..self }
+    }
+
+    pub(super) fn is_copy(&self) -> bool {
+        self.length_and_flags & COPY != 0
     }
 
     /// The chunk's position in the file.
@@ -197,12 +245,14 @@ pub struct Index {
     hasher: RandomState,
     usage: Usage,
     pub(super) ages: Ages,
+    /// The bytes of the copies: the spare ones, and the protected ones.
+    pub(super) copy_bytes: [u64; 2],
 }
 
 impl Default for Index {
     fn default() -> Self {
         let shards = (0..SHARDS).map(|_| Shard::default()).collect();
-        Self { shards, hasher: RandomState::new(), usage: Usage::default(), ages: Ages::default() }
+        Self { shards, hasher: RandomState::new(), usage: Usage::default(), ages: Ages::default(), copy_bytes: [0; 2] }
     }
 }
 
@@ -234,6 +284,9 @@ impl Index {
         self.ages.count(chunk, add);
         change(&mut self.usage.chunks, 1);
         change(&mut self.usage.bytes, footprint);
+        if chunk.is_copy() && !chunk.pinned() {
+            change(&mut self.copy_bytes[usize::from(chunk.hit())], footprint);
+        }
         if chunk.pinned() {
             change(&mut self.usage.pinned_bytes, footprint);
         }
@@ -369,11 +422,6 @@ impl Index {
         found
     }
 
-    pub(super) fn has_version(&self, file: u128, version: u64) -> bool {
-        let ((hash, at), file, version) = (self.hash(file), file_words(file), version_words(version));
-        self.shards[at].files.find(hash, |entry| entry.file == file && entry.version == version).is_some()
-    }
-
     /// Whether `file` has chunks that are charged to `export`.
     pub fn belongs_to(&self, file: u128, export: u64) -> bool {
         let (hash, at) = self.hash(file);
@@ -382,14 +430,26 @@ impl Index {
         self.shards[at].files.iter_hash(hash).any(|entry| entry.file == words && export_of(entry) == Some(export))
     }
 
+    /// The chunks of one of the [`SHARDS`], each with its export.
+    pub(super) fn of_shard(&self, at: usize) -> impl Iterator<Item = (ChunkKey, u64, &Chunk)> {
+        let shard = &self.shards[at];
+        shard.files.iter().flat_map(move |entry| {
+            let (file, version) = (file_of(entry.file), version_of(entry.version));
+            let export = self.usage.exports.get(usize::from(entry.export)).map_or(0, |usage| usage.export);
+            shard.chunks(entry).iter().map(move |chunk| (ChunkKey { file, version, index: chunk.index }, export, chunk))
+        })
+    }
+
+    /// The stored versions of a file.
+    pub(super) fn versions(&self, file: u128) -> impl Iterator<Item = u64> {
+        let ((hash, at), words) = (self.hash(file), file_words(file));
+        let entries = self.shards[at].files.iter_hash(hash).filter(move |entry| entry.file == words);
+        entries.map(|entry| version_of(entry.version))
+    }
+
     /// Iterates over all chunks. This is a full scan, meant for corruption handling and tests.
     pub fn all(&self) -> impl Iterator<Item = (ChunkKey, Chunk)> + '_ {
-        self.shards.iter().flat_map(|shard| {
-            shard.files.iter().flat_map(move |entry| {
-                let (file, version) = (file_of(entry.file), version_of(entry.version));
-                shard.chunks(entry).iter().map(move |chunk| (ChunkKey { file, version, index: chunk.index }, *chunk))
-            })
-        })
+        (0..SHARDS).flat_map(|at| self.of_shard(at)).map(|(key, _, chunk)| (key, *chunk))
     }
 
     /// As [`Index::memory`], without a traversal. A list is three quarters full on average.

@@ -41,20 +41,34 @@ impl Store {
     /// # Errors
     /// The pin limit is reached. The chunk is cached, but not pinned.
     pub async fn insert(&self, key: ChunkKey, bytes: Bytes, placement: Placement) -> Result<(), PinLimit> {
+        self.insert_as(key, bytes, placement, None).await
+    }
+
+    /// As [`Store::insert`]. A chunk that is `received` from another node with these uses does not enter RAM.
+    pub(crate) async fn insert_as(
+        &self,
+        key: ChunkKey,
+        bytes: Bytes,
+        placement: Placement,
+        received: Option<index::Uses>,
+    ) -> Result<(), PinLimit> {
         let blocks = chunk_blocks(u32::try_from(bytes.len()).unwrap_or(u32::MAX >> 8));
         let (guard, pinned) = {
             let mut core = self.core.lock();
-            let evicted = self.ram.insert(key, bytes.clone(), placement.expires);
+            let evicted = received.is_none().then(|| self.ram.insert(key, bytes.clone(), placement.expires));
+            let finish = || self.metrics.evicted_ram.increment(evicted.map_or(0, |it| self.ram.finish_eviction(it)));
             if !self.accepts(&core, bytes.len()) {
                 drop(core);
-                self.metrics.evicted_ram.increment(self.ram.finish_eviction(evicted));
+                finish();
                 return Ok(());
             }
-            self.remove_other_versions(&mut core, key.file, key.version);
+            // Another node may offer an outdated version, which must not displace what clients use here.
+            self.remove_other_versions(&mut core, key.file, key.version, received.is_some());
             self.ram.epochs.advance(footprint(bytes.len()));
-            let (ticket, pinned) = self.register(&mut core, key, bytes, placement, index::Uses::Several);
+            let (ticket, pinned) =
+                self.register(&mut core, key, bytes, placement, received.unwrap_or(index::Uses::Several));
             drop(core);
-            self.metrics.evicted_ram.increment(self.ram.finish_eviction(evicted));
+            finish();
             (InsertGuard { store: self, key, ticket }, pinned)
         };
         let Some(permit) = self.reserve(blocks).await else { return pinned };
@@ -80,7 +94,7 @@ impl Store {
     ) -> (u64, Result<(), PinLimit>) {
         core.take_pending(&key);
         let mut outcome = Ok(());
-        if placement.pinned || core.pinned_files.contains_key(&key.file) {
+        if placement.pinned || core.pinned_files.contains_key(&key.file) && !matches!(uses, index::Uses::Copy { .. }) {
             let (wanted, limit) = (footprint(bytes.len()), Self::pin_limit(core));
             let replaced = core.index.find(&key).filter(index::Chunk::pinned).map_or(0, |chunk| chunk.footprint());
             let pinned = (core.index.usage().pinned_bytes + core.pending_pinned).saturating_sub(replaced);
@@ -101,16 +115,17 @@ impl Store {
     pub(crate) fn supersede(&self, file: u128, version: u64) {
         let mut core = self.core.lock();
         if core.health == Health::Healthy {
-            self.remove_other_versions(&mut core, file, version);
+            self.remove_other_versions(&mut core, file, version, false);
         }
         if !core.pending_tombstones.is_empty() {
             self.wake(core);
         }
     }
 
-    fn remove_other_versions(&self, core: &mut Core, file: u128, version: u64) {
+    fn remove_other_versions(&self, core: &mut Core, file: u128, version: u64, only_copies: bool) {
+        let chunks = core.index.of_versions(file, |other| other != version).into_iter();
         // From the end, where a removal moves no other entry.
-        for (key, _) in core.index.of_versions(file, |other| other != version).into_iter().rev() {
+        for (key, _) in chunks.rev().filter(|(_, chunk)| !only_copies || chunk.is_copy()) {
             core.index.remove(&key);
             core.queue_tombstone(key);
             self.metrics.evicted_removed.increment(1);
@@ -261,7 +276,9 @@ impl Store {
             let limit = Self::pin_limit(&core);
             let total = (current + additional).saturating_sub(bytes(false));
             // The `Pin` records of very many small files must not take the rest of the store.
-            if total > limit || limit > 0 && total + core.pin_record_bytes() > limit / 8 * 9 {
+            let exceeds = total > limit || limit > 0 && total + core.pin_record_bytes() > limit / 8 * 9;
+            // A restart pins the copies of a partly pinned file too, so the total may have to come down in steps.
+            if exceeds && (total >= current || !core.pinned_files.contains_key(&file)) {
                 return Err(PinLimit { wanted: additional, pinned: current, limit });
             }
             core.pinned_files.entry(file).or_insert(0);
@@ -277,7 +294,7 @@ impl Store {
         for (key, _) in &chunks {
             core.index.pin(key, is_wanted(key));
         }
-        Self::pin_pending(&mut core, file, pinned);
+        Self::pin_pending(&mut core, file, is_wanted);
         if !is_recorded && core.health == Health::Healthy {
             let record = core.pin_labels.record(file, pinned);
             core.queue.push_back(Job::Control { record, space: permit, done: None, unsynced: 0 });
@@ -290,8 +307,10 @@ impl Store {
     pub(crate) fn protect(&self, key: &ChunkKey) -> bool {
         let mut core = self.core.lock();
         let is_pending = core.pending.get_mut(key).map(|pending| pending.uses = index::Uses::Several).is_some();
+        let count = core.index.find(key).map(|chunk| chunk.uses(self.ram.epochs.now()));
         let is_stored = self.touch(&mut core, key);
-        core.index.change(key, |chunk| chunk.stored(chunk.used, index::Uses::Several));
+        // No client has read it.
+        core.index.change(key, |chunk| chunk.with_count(count.unwrap_or(0)).stored(chunk.used, index::Uses::Several));
         is_pending || is_stored
     }
 
@@ -313,15 +332,12 @@ impl Store {
 
     /// Pins or unpins a file's pending chunks without checking the limit. The size of the write queue bounds the
     /// excess.
-    fn pin_pending(core: &mut Core, file: u128, pinned: bool) {
-        let mut change = 0;
-        for (_, pending) in core.pending.iter_mut().filter(|(key, _)| key.file == file) {
-            if pending.placement.pinned != pinned {
-                pending.placement.pinned = pinned;
-                change += footprint(pending.bytes.len());
+    fn pin_pending(core: &mut Core, file: u128, is_wanted: impl Fn(&ChunkKey) -> bool) {
+        for (key, pending) in core.pending.iter_mut().filter(|(key, _)| key.file == file) {
+            let (pinned, bytes, sum) = (is_wanted(key), footprint(pending.bytes.len()), core.pending_pinned);
+            if std::mem::replace(&mut pending.placement.pinned, pinned) != pinned {
+                core.pending_pinned = if pinned { sum + bytes } else { sum.saturating_sub(bytes) };
             }
         }
-        let sum = core.pending_pinned;
-        core.pending_pinned = if pinned { sum + change } else { sum.saturating_sub(change) };
     }
 }

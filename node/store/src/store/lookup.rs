@@ -124,6 +124,17 @@ impl Store {
         self.core.lock().index.find(&key).is_some_and(|now| now.block == chunk.block).then_some(part)
     }
 
+    /// Reads a chunk without counting a use or promoting it.
+    pub(crate) async fn get_unnoticed(self: &Arc<Self>, key: ChunkKey) -> Option<Bytes> {
+        let (medium, chunk) = match self.look_up(&key, false) {
+            Lookup::Missing => return None,
+            Lookup::InMemory(bytes) => return Some(bytes),
+            Lookup::OnDevice(medium, chunk) => (medium, chunk),
+        };
+        let bytes = self.on_thread(move |_| medium.read_chunk(&key, &chunk).ok()).await?;
+        self.core.lock().index.find(&key).is_some_and(|now| now.block == chunk.block).then_some(bytes)
+    }
+
     /// Runs a device read on a blocking thread. `None` also if the store stalls.
     async fn on_thread<T: Send + 'static>(
         self: &Arc<Self>,
@@ -218,8 +229,12 @@ impl Store {
         }
     }
 
-    pub(crate) fn has_version(&self, file: u128, version: u64) -> bool {
-        self.core.lock().index.has_version(file, version)
+    pub(crate) fn length_of(&self, key: &ChunkKey) -> Option<u32> {
+        self.core.lock().index.find(key).map(|chunk| chunk.length())
+    }
+
+    pub(crate) fn versions(&self, file: u128) -> Vec<u64> {
+        self.core.lock().index.versions(file).collect()
     }
 
     /// The pending and indexed chunks of one file version.

@@ -39,6 +39,7 @@ use super::{
 mod admit;
 pub mod aligned;
 pub mod device;
+mod exchange;
 pub(crate) mod forecast;
 pub mod index;
 mod insert;

@@ -177,8 +177,11 @@ impl Log {
         let core = store.core.lock();
         let (space, pinned) = (core.unpinned_space(), core.index.usage().pinned_bytes + core.pin_record_bytes());
         let protected = core.index.ages.protected(space);
+        let spare = core.spare_copy_bytes();
+        let kept = spare.map_or(pinned + protected.bytes, |spare| core.index.usage().bytes.saturating_sub(spare));
         drop(core);
-        let kept_share = (pinned + protected.bytes) as f64 / (pinned + space).max(BLOCK as u64) as f64;
+        let is_kept = |chunk: &Chunk| protected.covers(chunk) || spare.is_some() && !chunk.is_copy();
+        let kept_share = kept as f64 / (pinned + space).max(BLOCK as u64) as f64;
         let (mut survey, now) = (Survey { kept_share, ..Survey::default() }, (store.limits.clock)());
         for batch in entries.chunks(BATCH) {
             let core = store.core.lock();
@@ -190,11 +193,7 @@ impl Log {
                 let at = self.medium.block(segment.slot, entry.block);
                 let chunk = core.index.find(&key).filter(|chunk| u64::from(chunk.block) == at);
                 if let Some(chunk) = chunk.filter(|_| kind == RecordKind::Chunk) {
-                    survey.chunks.push((
-                        *entry,
-                        chunk,
-                        !chunk.expired(now) && (chunk.pinned() || protected.covers(&chunk)),
-                    ));
+                    survey.chunks.push((*entry, chunk, !chunk.expired(now) && (chunk.pinned() || is_kept(&chunk))));
                 }
             }
         }

@@ -208,3 +208,86 @@ async fn new_version_replaces_the_old_one_also_if_it_is_pinned() {
     assert_eq!(cache.stats().pinned_bytes, 100 * 4096);
     assert_eq!(cache.contains(&ChunkKey { file: 1, version: 19, index: 0 }), Some(Tier::Nvme));
 }
+
+#[tokio::test]
+async fn most_valuable_tenth_of_a_store_has_half_of_its_hits_under_zipf() {
+    let (cache, mut rng) = (full_cache(), seeded());
+    play(&cache, zipf(8 * HELD, &mut rng)).await;
+    let order: Vec<u32> = cache.by_value().flatten().map(|chunk| chunk.key.file as u32).collect();
+    assert_eq!(order.len() as u64, cache.stats().nvme.chunks);
+    let later = zipf(8 * HELD, &mut rng);
+    let hits = |files: &[u32]| later.iter().filter(|file| files.contains(file)).count() as f64;
+    let share = hits(&order[..order.len() / 10]) / hits(&order);
+    println!("the first tenth has {share:.2} of the hits");
+    assert!(share >= 0.5);
+}
+
+#[tokio::test]
+async fn full_store_takes_only_hot_copies_and_protects_an_eighth_of_its_size() {
+    let (cache, files) = (full_cache(), 100_000..100_000 + HELD);
+    let offer = async |claim| {
+        for key in files.clone().map(|file| key(file.into(), 0)).filter(|key| cache.wants(key, claim)) {
+            cache.receive(key, Bytes::from_static(&DATA), durable(), claim).await;
+            cache.flush().await.unwrap();
+        }
+        files.clone().filter(|file| cache.contains(&key((*file).into(), 0)).is_some()).count() as u32
+    };
+    play(&cache, 0..2 * HELD).await;
+    assert_eq!([offer(crate::Claim::Copy).await, offer(crate::Claim::ReadOnce).await], [0, 0]);
+    let copies = offer(crate::Claim::HotCopy).await;
+    assert!((HELD / 9..HELD / 6).contains(&copies), "{copies} of {HELD}");
+    play(&cache, 2 * HELD..5 * HELD).await;
+    assert!(files.clone().filter(|file| cache.contains(&key((*file).into(), 0)).is_some()).count() as u32 >= HELD / 9);
+}
+
+async fn take(cache: &Cache, key: ChunkKey, claim: crate::Claim) {
+    assert!(cache.wants(&key, claim));
+    cache.receive(key, Bytes::from_static(&DATA), durable(), claim).await;
+    cache.flush().await.unwrap();
+}
+
+#[tokio::test]
+async fn offered_chunk_replaces_only_copies_of_other_versions() {
+    let cache = full_cache();
+    play(&cache, [1]).await;
+    let [older, newer] = [8, 9].map(|version| ChunkKey { version, ..key(1, 1) });
+    take(&cache, older, crate::Claim::HotCopy).await;
+    take(&cache, newer, crate::Claim::Reused).await;
+    assert_eq!([key(1, 0), older, newer].map(|key| cache.contains(&key).is_some()), [true, false, true]);
+}
+
+#[tokio::test]
+async fn spare_copies_are_evicted_before_data_that_was_read_once() {
+    let (cache, own) = (full_cache(), 0..HELD / 8 * 7);
+    for file in 0..HELD / 3 {
+        play(&cache, [file]).await;
+        take(&cache, key(100_000 + u128::from(file), 0), crate::Claim::Copy).await;
+    }
+    play(&cache, HELD / 3..own.end).await;
+    assert!(cache.stats().nvme.chunks < u64::from(own.end + HELD / 3));
+    assert_eq!(own.filter(|file| cache.contains(&key((*file).into(), 0)).is_none()).count(), 0);
+}
+
+#[tokio::test]
+async fn transfer_is_no_use_of_a_chunk() {
+    let cache = full_cache();
+    play(&cache, 0..HELD / 2).await;
+    let before: Vec<_> = cache.by_value().flatten().collect();
+    for chunk in &before {
+        let tier = cache.contains(&chunk.key);
+        assert_eq!(cache.get_for_transfer(&chunk.key).await.unwrap(), DATA[..]);
+        assert_eq!(cache.contains(&chunk.key), tier);
+    }
+    assert_eq!(cache.by_value().flatten().collect::<Vec<_>>(), before);
+}
+
+#[tokio::test]
+async fn pin_of_a_part_leaves_out_copies_that_are_still_queued() {
+    let cache = full_cache();
+    for index in 1..50 {
+        cache.receive(key(1, index), Bytes::from_static(&DATA), durable(), crate::Claim::HotCopy).await;
+        cache.pin_part(1, &|index| index == 0).await.unwrap();
+        cache.flush().await.unwrap();
+        assert_eq!(cache.stats().pinned_bytes, 0);
+    }
+}

@@ -14,7 +14,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_cache::{
     CachedFile, CachedOptions, CachedSource, ChunkPeers, ChunkRequest, ChunkService, ClusterContext, ClusterSource,
-    Consistency, PeerFetch, Policy,
+    Consistency, PeerFetch, Policy, Transfers,
 };
 use forebay_cluster::{
     NodeLease, View,
@@ -59,6 +59,8 @@ pub struct Net {
     pub loses_reports: AtomicBool,
     /// Replies to heartbeats are lost, so peer leases lapse at their holders while owners still issue grants.
     pub loses_lease_renewals: AtomicBool,
+    /// A node that does not respond on a topic.
+    pub hangs: Mutex<Option<(NodeId, Topic)>>,
     pub calls: AtomicU64,
     random: Mutex<fastrand::Rng>,
 }
@@ -112,7 +114,8 @@ impl Control for Wire {
     async fn call(&self, to: NodeId, topic: Topic, message: Bytes, within: Duration) -> Result<Bytes, CallError> {
         self.net.calls.fetch_add(1, Ordering::Relaxed);
         let call = async {
-            if !self.net.transmit().await || self.net.is_cut(self.me, to) {
+            let hangs = *self.net.hangs.lock().unwrap() == Some((to, topic));
+            if hangs || !self.net.transmit().await || self.net.is_cut(self.me, to) {
                 std::future::pending::<()>().await;
             }
             if topic == Topic::Invalidation && self.net.loses_reports.load(Ordering::Relaxed) {
@@ -335,6 +338,8 @@ impl Cluster {
         let coherence = Coherence::new(id, epoch, wire.clone());
         let source = ClusterSource::new(self.upstream.clone(), coherence.clone(), EXPORT);
         let cache = Cache::open(CacheOptions::ram(RAM)).unwrap();
+        let transfers = Transfers::new(cache.clone(), wire.clone(), coherence.clone());
+        self.net.handlers.lock().unwrap().extend(transfers.handlers().map(|(topic, handler)| ((id, topic), handler)));
         let sharing = ClusterContext::new(source, wire);
         let cached = CachedSource::clustered(EXPORT, sharing, cache.clone(), options, id.0 << 32 | u64::from(epoch));
         let chunks = Arc::new(ChunkService::new(cache));

@@ -7,6 +7,7 @@ mod delegation_clients;
 mod delegations;
 mod faults;
 mod fetching;
+mod growth;
 mod histories;
 mod inheritance;
 mod outside_writers;

@@ -100,6 +100,22 @@ async fn headers_of_large_files_are_fetched_alone_until_more_is_read() {
 }
 
 #[apply(in_virtual_time)]
+async fn opens_for_headers_do_not_prefetch_the_first_chunks_of_all_siblings() {
+    let bench = bench(2048 * MIB, 200, 16 * MIB, options()).await;
+    bench.upstream.delay_us.store(1_000, std::sync::atomic::Ordering::Relaxed);
+    let (volume, user, root): (_, _, Arc<dyn Object>) =
+        (CachedVolume(bench.cached.clone()), superuser(), bench.root.clone());
+    for file in 0..200 {
+        let dir = volume.lookup(&user, &root, format!("d{}", file / 100).as_bytes()).await.unwrap();
+        let object = volume.lookup_to_open(&user, &dir, format!("f{file}").as_bytes()).await.unwrap().0;
+        volume.read(&user, &object, 0, 16 << 10).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    let ratio = take_fetched(&bench) / (200 * (16 << 10));
+    assert!(ratio < 10, "{ratio}");
+}
+
+#[apply(in_virtual_time)]
 async fn tail_of_a_growing_log_is_fetched_alone() {
     let bench = Bench::new(Consistency::CloseToOpen).await;
     bench.files.put("log", "first line");

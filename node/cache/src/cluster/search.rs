@@ -1,0 +1,209 @@
+//! The search of other nodes for chunks that their owner lacks, before it asks the source.
+//!
+//! The owner asks all [possible holders](Layout::holders) at once, and then fetches from one. A node that has failed to
+//! respond is left out until it answers a probe, so it delays few misses.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use forebay_cluster::{
+    control::Topic,
+    rpc::{self, Postcard, Rpc, Service},
+};
+use forebay_coherence::{coherence::Coherence, messages::TARGETS_MAX};
+use forebay_meta::state::NodeId;
+use forebay_store::{Cache, ChunkKey};
+use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
+use metrics::{Counter, counter};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    layout::{Layout, place_of},
+    transport::{ChunkPeers, PeerFetch, hedge_after},
+};
+use crate::CHUNK;
+
+/// The time between two probes of a node that does not respond.
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a node is left out after a fetch from it has timed out. A probe would not show that its disk is slow.
+const SLOW_FOR: Duration = Duration::from_secs(10);
+
+/// A chunk of a file, in one version or in any.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Wanted {
+    pub(super) file: u128,
+    pub(super) index: u32,
+    /// The version, with the chunk's length in it.
+    pub(super) version: Option<(u64, u32)>,
+}
+
+/// Asks which of these chunks a node has. The response has the version and the length of each that it has.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Holdings(Vec<Wanted>);
+
+impl Rpc for Holdings {
+    const TOPIC: Topic = Topic::Holdings;
+    const TIMEOUT: Duration = Duration::from_secs(2);
+    type Response = Vec<Option<(u64, u32)>>;
+    type RequestEncoding = Postcard;
+    type ResponseEncoding = Postcard;
+}
+
+pub(super) struct HoldingsService(pub(super) Arc<Cache>);
+
+#[async_trait]
+impl Service<Holdings> for HoldingsService {
+    async fn handle(&self, _from: NodeId, Holdings(wanted): Holdings) -> Option<Vec<Option<(u64, u32)>>> {
+        let find = |&Wanted { file, index, version }: &Wanted| match version {
+            Some((version, length)) => self.0.contains(&ChunkKey { file, version, index }).map(|_| (version, length)),
+            None => self.0.any_version(file, index),
+        };
+        (wanted.len() <= TARGETS_MAX).then(|| wanted.iter().map(find).collect())
+    }
+}
+
+/// A node that has a chunk.
+#[derive(Clone, Copy, Debug)]
+struct Holder {
+    node: NodeId,
+    key: ChunkKey,
+    length: u32,
+}
+
+pub(crate) struct Search {
+    coherence: Arc<Coherence>,
+    peers: Arc<dyn ChunkPeers>,
+    /// The nodes that have failed to respond, each with the time of its next probe.
+    silent: Mutex<HashMap<NodeId, Instant>>,
+    /// The nodes that have been late with a chunk, each with the time until which it is left out.
+    slow: Mutex<HashMap<NodeId, Instant>>,
+    cross_zone_bytes: Counter,
+}
+
+pub(super) fn cross_zone_counter() -> Counter {
+    counter!("forebay_peer_cross_zone_bytes_total")
+}
+
+impl Search {
+    pub(super) fn new(coherence: Arc<Coherence>, peers: Arc<dyn ChunkPeers>) -> Arc<Self> {
+        Arc::new(Self {
+            coherence,
+            peers,
+            silent: Mutex::default(),
+            slow: Mutex::default(),
+            cross_zone_bytes: cross_zone_counter(),
+        })
+    }
+
+    /// Counts bytes that have arrived from a node.
+    pub(super) fn count(&self, from: NodeId, bytes: usize) {
+        if Layout::is_other_zone(&self.coherence, from) {
+            self.cross_zone_bytes.increment(bytes as u64);
+        }
+    }
+
+    /// Fetches those chunks that other nodes have and that are no longer than `length_max`, each with its version.
+    pub(super) async fn fetch(self: &Arc<Self>, wanted: &[Wanted], length_max: u32) -> Vec<Option<(u64, Bytes)>> {
+        let fetch = async |holders: Vec<Holder>| {
+            for Holder { node, key, length } in holders.into_iter().filter(|holder| holder.length <= length_max) {
+                if let Some(bytes) = self.fetch_from(node, key, length.into()).await {
+                    return Some((key.version, bytes));
+                }
+            }
+            None
+        };
+        join_all(self.locate(wanted).await.into_iter().map(fetch)).await
+    }
+
+    /// Fetches a chunk from the holder of its second copy, if only that is in this node's zone.
+    pub(super) async fn fetch_nearby(self: &Arc<Self>, owner: NodeId, key: ChunkKey, length: u64) -> Option<Bytes> {
+        let layout = Layout::is_other_zone(&self.coherence, owner).then(|| Layout::of(&self.coherence))??;
+        let holder = layout.copy_holder(place_of(key.file, key.index))?;
+        let is_useful = holder != self.coherence.me() && !layout.is_remote(holder) && self.responds(holder);
+        if is_useful { self.fetch_from(holder, key, length).await } else { None }
+    }
+
+    async fn fetch_from(&self, node: NodeId, key: ChunkKey, length: u64) -> Option<Bytes> {
+        let fetched = self.peers.fetch(node, self.coherence.epoch(), key, length, false);
+        match tokio::time::timeout(hedge_after(&*self.peers, node), fetched).await {
+            Ok(PeerFetch::Here(bytes)) if bytes.len() as u64 == length => {
+                self.count(node, bytes.len());
+                Some(bytes)
+            }
+            Ok(PeerFetch::Late) | Err(_) => {
+                self.slow.lock().insert(node, Instant::now() + SLOW_FOR);
+                None
+            }
+            Ok(_) => None,
+        }
+    }
+
+    /// The holders of each chunk. It returns as soon as each has one in this zone, and those come first.
+    async fn locate(self: &Arc<Self>, wanted: &[Wanted]) -> Vec<Vec<Holder>> {
+        let mut holders = vec![Vec::<Holder>::new(); wanted.len()];
+        let Some(layout) = Layout::of(&self.coherence) else { return holders };
+        let recent =
+            |it: &Wanted| self.coherence.former_data_owners(place_of(it.file, it.index).0, u64::from(it.index) * CHUNK);
+        let mut by_node = BTreeMap::<NodeId, Vec<usize>>::new();
+        for (at, it) in wanted.iter().enumerate().take(TARGETS_MAX) {
+            for node in layout.holders(place_of(it.file, it.index), recent(it)) {
+                by_node.entry(node).or_default().push(at);
+            }
+        }
+        let ask = async |(node, positions): (NodeId, Vec<usize>)| {
+            let request = Holdings(positions.iter().map(|at| wanted[*at]).collect());
+            // An earlier release cannot say, so it is tried for what it has owned recently.
+            let assumed = || request.0.iter().map(|it| it.version.filter(|_| recent(it).contains(&node))).collect();
+            (node, positions, self.ask(node, &request).await.unwrap_or_else(assumed))
+        };
+        let mut replies: FuturesUnordered<_> = by_node.into_iter().filter(|it| self.responds(it.0)).map(ask).collect();
+        while let Some((node, positions, reply)) = replies.next().await {
+            for (at, (version, length)) in positions.into_iter().zip(reply).filter_map(|(at, it)| Some((at, it?))) {
+                let key = ChunkKey { file: wanted[at].file, version, index: wanted[at].index };
+                holders[at].push(Holder { node, key, length });
+            }
+            if holders.iter().all(|holders| holders.iter().any(|holder| !layout.is_remote(holder.node))) {
+                break;
+            }
+        }
+        holders.iter_mut().for_each(|holders| holders.sort_by_key(|holder| layout.is_remote(holder.node)));
+        holders
+    }
+
+    /// `None` if the node does not know the request. One that fails to respond has nothing.
+    async fn ask(&self, node: NodeId, request: &Holdings) -> Option<Vec<Option<(u64, u32)>>> {
+        let timeout = hedge_after(&*self.peers, node);
+        let reply = rpc::call_with_timeout(&**self.coherence.control(), node, request, timeout).await;
+        match reply {
+            Err(error) if !error.is_unknown_topic() => {
+                self.silent.lock().insert(node, Instant::now() + PROBE_INTERVAL);
+                Some(Vec::new())
+            }
+            reply => {
+                self.silent.lock().remove(&node);
+                reply.ok()
+            }
+        }
+    }
+
+    /// Whether a node may be asked. Otherwise this starts a probe if one is due.
+    fn responds(self: &Arc<Self>, node: NodeId) -> bool {
+        let (mut silent, mut slow, now) = (self.silent.lock(), self.slow.lock(), Instant::now());
+        slow.retain(|_, until| now < *until);
+        // A node that has left is not asked for again.
+        silent.retain(|_, due| now < *due + Holdings::TIMEOUT);
+        let Some(due) = silent.get_mut(&node) else { return !slow.contains_key(&node) };
+        if *due <= now {
+            *due = now + Holdings::TIMEOUT;
+            let this = self.clone();
+            tokio::spawn(async move { this.ask(node, &Holdings(Vec::new())).await });
+        }
+        false
+    }
+}

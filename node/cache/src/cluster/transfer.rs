@@ -1,0 +1,342 @@
+//! Transfers of stored chunks between nodes: second copies of reused and pinned data, and the disk of a node that leaves.
+//!
+//! The sender offers a list. The receiver fetches what it wants at the lowest priority, and responds once that is
+//! queued for its disk, so the slower of the two sets the pace. A transfer is best effort. A late or repeated one is
+//! harmless, because the content of a chunk key never changes.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use async_trait::async_trait;
+use forebay_cluster::{
+    control::{Handler, Topic},
+    rpc::{self, Postcard, Rpc, Service},
+};
+use forebay_coherence::coherence::Coherence;
+use forebay_meta::state::NodeId;
+use forebay_store::{Cache, ChunkKey, Claim, Placement, StoredChunk};
+use futures_util::{StreamExt as _, future::join_all, stream};
+use metrics::{Counter, counter};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    layout::{Layout, Place, place_of},
+    search::{Holdings, HoldingsService, cross_zone_counter},
+    transport::{ChunkPeers, PeerFetch},
+};
+
+/// The limits of one offer. Little is lost if a node runs out of time during one.
+const OFFER_CHUNKS: usize = 512;
+const OFFER_BYTES: u64 = 32 << 20;
+/// The chunks that a receiver fetches concurrently from one sender.
+const CONCURRENT_FETCHES: usize = 8;
+/// The time between two searches for chunks that need a copy. They also take at most `1 / SCAN_SHARE` of a core.
+const SCAN_INTERVAL: Duration = Duration::from_secs(2);
+const SCAN_SHARE: u32 = 100;
+/// Copies follow a new ring after this long, so that a restart moves nothing.
+const RING_SETTLING: Duration = Duration::from_secs(60);
+/// A node that leaves offers its chunks up to this many times, because receivers may fail or leave too.
+const PASSES_MAX: usize = 3;
+/// The pauses before an offer that has failed is repeated.
+const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct Offered {
+    file: u128,
+    version: u64,
+    index: u32,
+    length: u32,
+    export: u64,
+    expires: Option<u64>,
+    /// The position in [`CLAIMS`].
+    claim: u8,
+}
+
+const CLAIMS: [Claim; 4] = [Claim::ReadOnce, Claim::Reused, Claim::Copy, Claim::HotCopy];
+
+impl Offered {
+    fn new(chunk: &StoredChunk, claim: Claim) -> Self {
+        let (ChunkKey { file, version, index }, &StoredChunk { length, export, expires, .. }) = (chunk.key, chunk);
+        let claim = CLAIMS.iter().position(|known| *known == claim).unwrap_or(0) as u8;
+        Self { file, version, index, length, export, expires, claim }
+    }
+
+    fn key(&self) -> ChunkKey {
+        ChunkKey { file: self.file, version: self.version, index: self.index }
+    }
+}
+
+/// The response is `false` if the receiver is leaving too, or could not fetch a chunk that it wanted.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Offer(Vec<Offered>);
+
+impl Rpc for Offer {
+    const TOPIC: Topic = Topic::Transfers;
+    const TIMEOUT: Duration = Duration::from_secs(15);
+    type Response = bool;
+    type RequestEncoding = Postcard;
+    type ResponseEncoding = Postcard;
+}
+
+/// How much of its stores a leaving node has offered to other nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct MoveProgress {
+    pub done_bytes: u64,
+    pub bytes: u64,
+}
+
+/// A node's end of all transfers.
+pub struct Transfers {
+    cache: Arc<Cache>,
+    peers: Arc<dyn ChunkPeers>,
+    coherence: Arc<Coherence>,
+    /// The number of calls of [`Transfers::offer_all`]. A later one ends the earlier.
+    moves: AtomicU64,
+    progress: Mutex<Option<MoveProgress>>,
+    is_leaving: AtomicBool,
+    received_bytes: Counter,
+    cross_zone_bytes: Counter,
+}
+
+impl std::fmt::Debug for Transfers {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Transfers").finish_non_exhaustive()
+    }
+}
+
+/// The offers of one pass over the stores.
+#[derive(Default)]
+struct Outbox {
+    offers: BTreeMap<NodeId, (Vec<Offered>, u64)>,
+    /// The nodes that have failed or refused an offer. They get no more in this pass.
+    failed: BTreeSet<NodeId>,
+    /// The nodes of an earlier release. Their chunks go to no other node.
+    unable: BTreeSet<NodeId>,
+}
+
+impl Outbox {
+    /// Returns whether the offers should be sent now.
+    fn add(&mut self, to: NodeId, chunk: Offered) -> bool {
+        if self.unable.contains(&to) {
+            return false;
+        }
+        let (chunks, bytes) = self.offers.entry(to).or_default();
+        chunks.push(chunk);
+        *bytes += u64::from(chunk.length);
+        chunks.len() == OFFER_CHUNKS || *bytes >= OFFER_BYTES
+    }
+}
+
+impl Transfers {
+    pub fn new(cache: Arc<Cache>, peers: Arc<dyn ChunkPeers>, coherence: Arc<Coherence>) -> Arc<Self> {
+        let (moves, progress) = (AtomicU64::new(0), Mutex::default());
+        let (received_bytes, cross_zone_bytes) =
+            (counter!("forebay_transfer_received_bytes_total"), cross_zone_counter());
+        Arc::new(Self {
+            cache,
+            peers,
+            coherence,
+            moves,
+            progress,
+            is_leaving: false.into(),
+            received_bytes,
+            cross_zone_bytes,
+        })
+    }
+
+    /// The handlers to register, with which other nodes search this one's cache and offer it chunks.
+    pub fn handlers(self: &Arc<Self>) -> [(Topic, Arc<dyn Handler>); 2] {
+        let holdings = rpc::handler::<Holdings, _>(Arc::new(HoldingsService(self.cache.clone())));
+        [(Holdings::TOPIC, holdings), (Offer::TOPIC, rpc::handler::<Offer, _>(self.clone()))]
+    }
+
+    /// `None` unless this node is leaving or is moving its data out.
+    pub fn progress(&self) -> Option<MoveProgress> {
+        *self.progress.lock()
+    }
+
+    /// As [`Transfers::copy_out`] for a node that leaves. From then on it accepts no chunks and keeps no copies.
+    pub async fn move_out(&self) -> bool {
+        self.is_leaving.store(true, Relaxed);
+        self.offer_all().await
+    }
+
+    /// Passes the stored chunks to the nodes that own them without this one, the most valuable first. Returns whether all
+    /// were offered; it does not if the node has begun to leave meanwhile.
+    pub async fn copy_out(&self) -> bool {
+        let is_complete = !self.is_leaving.load(Relaxed) && self.offer_all().await;
+        self.progress.lock().take_if(|_| !self.is_leaving.load(Relaxed));
+        is_complete
+    }
+
+    async fn offer_all(&self) -> bool {
+        let (number, mut outbox) = (self.moves.fetch_add(1, Relaxed) + 1, Outbox::default());
+        for _ in 0..PASSES_MAX {
+            let (failed_before, mut is_complete) = (outbox.failed.len(), true);
+            *self.progress.lock() = Some(MoveProgress { done_bytes: 0, bytes: self.cache.stats().nvme.bytes });
+            for batch in self.cache.by_value() {
+                let Some(layout) = Layout::of(&self.coherence) else { return false };
+                for chunk in batch {
+                    let next_owner =
+                        layout.next_owner(place_of(chunk.key.file, chunk.key.index), |it| outbox.failed.contains(&it));
+                    is_complete &= next_owner.is_some();
+                    if next_owner.is_some_and(|to| outbox.add(to, Offered::new(&chunk, chunk.claim()))) {
+                        self.advance(&self.send(&mut outbox).await);
+                    }
+                    if self.moves.load(Relaxed) != number {
+                        return false;
+                    }
+                }
+                tokio::task::yield_now().await;
+            }
+            self.advance(&self.send(&mut outbox).await);
+            if outbox.failed.len() == failed_before {
+                is_complete &= outbox.unable.is_empty();
+                self.progress.lock().iter_mut().filter(|_| is_complete).for_each(|it| it.done_bytes = it.bytes);
+                return is_complete;
+            }
+        }
+        false
+    }
+
+    fn advance(&self, sent: &[Offered]) {
+        let bytes: u64 = sent.iter().map(|chunk| u64::from(chunk.length)).sum();
+        self.progress.lock().iter_mut().for_each(|it| it.done_bytes = it.bytes.min(it.done_bytes + bytes));
+    }
+
+    /// Sends the pending offers, and returns the chunks of those that were accepted.
+    async fn send(&self, outbox: &mut Outbox) -> Vec<Offered> {
+        let offer = async |(to, (chunks, _)): (NodeId, (Vec<Offered>, u64))| {
+            let (offer, mut pauses) = (Offer(chunks), RETRY_PAUSES.into_iter());
+            loop {
+                let began = Instant::now();
+                let outcome = rpc::call(&**self.coherence.control(), to, &offer).await;
+                let is_final = outcome.as_ref().map_or_else(|error| error.is_unknown_topic(), |is_taken| *is_taken);
+                // A node that lets the offer time out would hold up the others again.
+                match pauses.next().filter(|_| !is_final && began.elapsed() < Offer::TIMEOUT) {
+                    Some(pause) => tokio::time::sleep(pause).await,
+                    None => break (to, outcome, offer.0),
+                }
+            }
+        };
+        let mut accepted = Vec::new();
+        for (to, outcome, chunks) in join_all(std::mem::take(&mut outbox.offers).into_iter().map(offer)).await {
+            if outcome == Ok(true) {
+                accepted.extend(chunks);
+            } else if outcome.as_ref().is_err_and(|error| error.is_unknown_topic()) {
+                outbox.unable.insert(to);
+            } else {
+                tracing::debug!(node = to.0, ?outcome, "a node has not taken the chunks that it was offered");
+                outbox.failed.insert(to);
+            }
+        }
+        accepted
+    }
+
+    /// Keeps offering the reused and pinned chunks to the other node that should have each. Never returns.
+    pub async fn keep_copies(&self) {
+        // The ring and the era for which the offered chunks have been offered.
+        let (mut basis, mut era) = (None::<Layout>, self.cache.era());
+        let (mut latest, mut pause) = ((0, Instant::now()), SCAN_INTERVAL);
+        loop {
+            tokio::time::sleep(pause).await;
+            let Some(layout) = Layout::of(&self.coherence).filter(|_| !self.is_leaving.load(Relaxed)) else { continue };
+            let epoch = layout.ring.epoch().0;
+            if epoch != latest.0 {
+                latest = (epoch, Instant::now());
+            }
+            let is_outdated = basis.get_or_insert_with(|| layout.clone()).ring.epoch().0 != epoch;
+            let earlier = (is_outdated && latest.1.elapsed() >= RING_SETTLING).then(|| basis.replace(layout.clone()));
+            let renews_pins = std::mem::replace(&mut era, self.cache.era()) != era;
+            let busy = self.offer_copies(&layout, earlier.flatten().as_ref(), renews_pins).await;
+            pause = SCAN_INTERVAL.max(busy * SCAN_SHARE);
+        }
+    }
+
+    /// The other node that should have a chunk which this one has.
+    fn partner(&self, layout: &Layout, place: Place) -> Option<NodeId> {
+        let (me, owner, holder) = (self.coherence.me(), layout.owner(place), layout.copy_holder(place));
+        if owner == me { holder } else { Some(owner).filter(|_| holder != Some(me)) }
+    }
+
+    /// Offers the chunks that are due, also those whose partner was another in the `earlier` layout. Returns the time
+    /// that finding them has taken.
+    async fn offer_copies(&self, layout: &Layout, earlier: Option<&Layout>, renews_pins: bool) -> Duration {
+        let (mut outbox, mut busy, has_moved) = (Outbox::default(), Duration::ZERO, earlier.is_some());
+        let mut batches = self.cache.scan(move |chunk| {
+            (!chunk.is_offered || has_moved || chunk.is_pinned && renews_pins) && chunk.copy_claim().is_some()
+        });
+        let send = async |outbox: &mut Outbox| {
+            self.send(outbox).await.iter().for_each(|chunk| self.cache.set_offered(&chunk.key(), true));
+        };
+        loop {
+            let began = Instant::now();
+            let Some(batch) = batches.next() else { break };
+            busy += began.elapsed();
+            for chunk in batch {
+                let place = place_of(chunk.key.file, chunk.key.index);
+                let partner = self.partner(layout, place);
+                let is_due = !chunk.is_offered
+                    || chunk.is_pinned && renews_pins
+                    || earlier.is_some_and(|earlier| self.partner(earlier, place) != partner);
+                let partner = partner.filter(|_| is_due);
+                if chunk.is_offered == partner.is_some() {
+                    self.cache.set_offered(&chunk.key, partner.is_none());
+                }
+                let is_owner = layout.owner(place) == self.coherence.me();
+                let claim = if is_owner { chunk.copy_claim() } else { Some(chunk.claim()) };
+                let Some((to, claim)) = partner.filter(|to| !outbox.failed.contains(to)).zip(claim) else { continue };
+                if outbox.add(to, Offered::new(&chunk, claim)) {
+                    send(&mut outbox).await;
+                }
+            }
+            tokio::task::consume_budget().await;
+        }
+        send(&mut outbox).await;
+        busy
+    }
+
+    /// Returns `false` if the sender has not delivered a chunk that it still has.
+    async fn receive(&self, from: NodeId, chunk: Offered) -> bool {
+        let (key, Some(&claim)) = (chunk.key(), CLAIMS.get(usize::from(chunk.claim))) else { return true };
+        if !self.cache.wants(&key, claim) {
+            return true;
+        }
+        let bytes = match self.cache.peek(&key) {
+            Some(bytes) => bytes,
+            None => match self.peers.fetch_offered(from, self.coherence.epoch(), key, chunk.length.into()).await {
+                PeerFetch::Here(bytes) => {
+                    self.received_bytes.increment(bytes.len() as u64);
+                    let is_remote = Layout::is_other_zone(&self.coherence, from);
+                    self.cross_zone_bytes.increment(if is_remote { bytes.len() as u64 } else { 0 });
+                    bytes
+                }
+                fetched => return fetched == PeerFetch::Miss,
+            },
+        };
+        if bytes.len() == chunk.length as usize {
+            let placement = Placement { export: chunk.export, durable: true, pinned: false, expires: chunk.expires };
+            self.cache.receive(key, bytes, placement, claim).await;
+        }
+        true
+    }
+}
+
+#[async_trait]
+impl Service<Offer> for Transfers {
+    async fn handle(&self, from: NodeId, Offer(chunks): Offer) -> Option<bool> {
+        if chunks.len() > OFFER_CHUNKS {
+            return None;
+        }
+        let received = stream::iter(chunks).map(|chunk| self.receive(from, chunk)).buffer_unordered(CONCURRENT_FETCHES);
+        Some(!self.is_leaving.load(Relaxed) && received.all(std::future::ready).await)
+    }
+}

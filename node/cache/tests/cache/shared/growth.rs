@@ -1,0 +1,88 @@
+//! A chunk on any live node is found, however many rings have passed.
+
+use std::{
+    sync::atomic::Ordering::Relaxed,
+    time::{Duration, Instant},
+};
+
+use forebay_cache::Consistency;
+use forebay_cluster::control::Topic;
+use forebay_fixtures::{apply, model::pattern, superuser};
+use forebay_meta::state::NodeId;
+
+use crate::shared::cluster::{Cluster, options};
+
+const FILES: usize = 300;
+
+/// Small files, whose data comes with their attributes, and larger ones.
+fn length(file: usize) -> usize {
+    if file.is_multiple_of(2) { 1_000 + file } else { 270_000 }
+}
+
+/// Reads each file at some node. Returns the share of the files' bytes that came from the source.
+async fn read_all(cluster: &Cluster, files: impl Iterator<Item = usize>) -> f64 {
+    let (nodes, user, mut bytes): (Vec<_>, _, _) = (cluster.members.values().collect(), superuser(), 0);
+    for number in files {
+        let node = nodes[number / 2 % nodes.len()];
+        let file = node.cached.lookup(&user, &node.root, number.to_string().as_bytes()).await.unwrap();
+        node.cached.refresh_to_open(&user, &file).await.unwrap();
+        assert!(node.cached.read(&user, &file, 0, 1 << 20).await.unwrap().0 == pattern(length(number)));
+        bytes += length(number);
+    }
+    cluster.upstream.read_bytes.swap(0, Relaxed) as f64 / bytes as f64
+}
+
+async fn warm(nodes: u64) -> Cluster {
+    let cluster = Cluster::start(nodes, options(Consistency::Scratch)).await;
+    (0..FILES).for_each(|file| cluster.files.put(&file.to_string(), pattern(length(file))));
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert!(read_all(&cluster, 0..FILES).await >= 1.0);
+    cluster
+}
+
+#[apply(in_virtual_time)]
+async fn growth_from_3_to_32_nodes_fetches_nothing_again() {
+    let mut cluster = warm(3).await;
+    for node in 4..=32 {
+        cluster.join(NodeId(node), options(Consistency::Scratch)).await;
+        cluster.wait_converged().await;
+    }
+    for first in 0..2 {
+        assert_eq!(read_all(&cluster, (first..FILES).step_by(2)).await, 0.0, "files of {} bytes", length(first));
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn small_file_that_has_changed_is_not_taken_from_its_former_owner() {
+    let mut cluster = warm(3).await;
+    (0..FILES).step_by(2).for_each(|file| cluster.files.write_at(&file.to_string(), 0, b"new"));
+    cluster.join(NodeId(4), options(Consistency::Scratch)).await;
+    cluster.wait_converged().await;
+    tokio::time::sleep(Duration::from_secs(61)).await;
+    let (node, user) = (cluster.node(4), superuser());
+    for name in (0..FILES).step_by(2).map(|file| file.to_string()) {
+        let file = node.cached.lookup(&user, &node.root, name.as_bytes()).await.unwrap();
+        node.cached.refresh_to_open(&user, &file).await.unwrap();
+        assert_eq!(node.cached.read(&user, &file, 0, 1 << 20).await.unwrap().0, cluster.files.get(&name));
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn former_owner_of_an_earlier_release_is_still_tried() {
+    let mut cluster = warm(3).await;
+    (1..=3).for_each(|node| cluster.net.remove_handler(NodeId(node), Topic::Holdings));
+    cluster.join(NodeId(4), options(Consistency::Scratch)).await;
+    cluster.wait_converged().await;
+    assert_eq!(read_all(&cluster, (1..FILES).step_by(2)).await, 0.0);
+}
+
+#[apply(in_virtual_time)]
+async fn node_that_ignores_the_search_delays_only_the_first_miss_of_each_other_node() {
+    let cluster = Cluster::start(3, options(Consistency::Scratch)).await;
+    (0..FILES).for_each(|file| cluster.files.put(&file.to_string(), pattern(length(file))));
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    *cluster.net.hangs.lock().unwrap() = Some((NodeId(2), Topic::Holdings));
+    let began = Instant::now();
+    read_all(&cluster, 0..FILES).await;
+    assert!((4..6).contains(&began.elapsed().as_secs()), "{:?}", began.elapsed());
+}

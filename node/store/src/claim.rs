@@ -1,0 +1,54 @@
+//! How chunks are described to other nodes.
+
+use crate::ChunkKey;
+
+/// A chunk with this many recent uses is hot.
+pub(crate) const HOT_USES: u8 = 3;
+
+/// A chunk in an NVMe store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoredChunk {
+    pub key: ChunkKey,
+    pub length: u32,
+    pub export: u64,
+    pub expires: Option<u64>,
+    /// Its recent uses, up to 7. The number halves whenever a quarter of the stores' capacity has been used.
+    pub uses: u8,
+    /// Clients have read it more than once.
+    pub was_reread: bool,
+    pub is_pinned: bool,
+    /// See [`Cache::set_offered`](crate::Cache::set_offered).
+    pub is_offered: bool,
+}
+
+/// Why another node should store a chunk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Claim {
+    /// It takes over a chunk that a full store would soon evict.
+    ReadOnce,
+    /// It takes over a chunk that eviction spares.
+    Reused,
+    /// It holds a second copy while it has room.
+    Copy,
+    /// It holds a second copy, and within a share of its store it does so even if that is full.
+    HotCopy,
+}
+
+impl StoredChunk {
+    /// The chunk's value, from 0 to 7. A pinned chunk is at least as valuable as a hot one.
+    pub(crate) fn value(&self) -> u8 {
+        self.uses.max(if self.is_pinned { HOT_USES } else { 0 })
+    }
+
+    /// The claim on the node that takes the chunk over.
+    pub fn claim(&self) -> Claim {
+        if self.value() > 1 { Claim::Reused } else { Claim::ReadOnce }
+    }
+
+    /// The claim on the node that should have a second copy, if the chunk is worth one.
+    pub fn copy_claim(&self) -> Option<Claim> {
+        if self.value() >= HOT_USES { Some(Claim::HotCopy) } else { self.was_reread.then_some(Claim::Copy) }
+    }
+}

@@ -1,0 +1,91 @@
+//! Cached data stays in the cluster when a node drains or is killed, and stays where it is when one restarts.
+
+use std::fs;
+
+use forebay_fixtures::ops;
+use forebay_node::client::{Session, SessionOptions};
+use forebay_proto::nfs4::Stateid;
+
+use crate::{
+    farm::{Farm, done},
+    live::{jobs::sum, operations::run},
+};
+
+const FILES: u64 = 48;
+/// The sizes of files whose data comes with their attributes, and of the others.
+const SIZES: [u64; 2] = [100 << 10, 600 << 10];
+const BYTES: u64 = FILES / 2 * (SIZES[0] + SIZES[1]);
+const ZONES: [&str; 3] = ["a", "a", "b"];
+
+fn start(farm: &mut Farm, node: usize) {
+    let store = format!("--cache={}", farm.home.path().join(format!("store-{node}")).display());
+    farm.start_with(node, &[store, "--cache-size=110MiB".into(), format!("--zone={}", ZONES[node])]);
+}
+
+/// Three nodes that have each file on one disk, and have read none twice.
+fn warm() -> Farm {
+    let mut farm = Farm::new(3);
+    for file in 0..FILES {
+        let path = farm.home.path().join(format!("tree/{file}"));
+        fs::write(path, vec![file as u8; SIZES[file as usize % 2] as usize]).unwrap();
+    }
+    (0..3).for_each(|node| start(&mut farm, node));
+    farm.wait_for_ring();
+    farm.wait_for_voters();
+    run(&farm, 0, &["warm", "/tree"]);
+    farm
+}
+
+fn total(farm: &Farm, metric: &str) -> u64 {
+    farm.running().into_iter().map(|node| sum(&farm.metrics(node), metric)).sum()
+}
+
+fn stored_chunks(farm: &Farm, node: usize) -> u64 {
+    let metrics = farm.metrics(node);
+    let line = metrics.lines().find_map(|line| line.strip_prefix("forebay_cache_chunks{tier=\"nvme\"} "));
+    line.unwrap().parse().unwrap()
+}
+
+/// Reads all files at a node, and returns the number of those that came from the source.
+async fn read_all(farm: &Farm, node: usize) -> u64 {
+    let sent = || sum(&farm.source_metrics(), "forebay_nfs_read_bytes_total");
+    let (before, name) = (sent(), format!("reader {}", fastrand::u64(..)));
+    let session = Session::open(&SessionOptions::new(farm.nfs(node), name, 0, 0)).await.unwrap();
+    for file in 0..FILES {
+        done(&session, ops::at_then(&format!("/tree/{file}"), [ops::read(Stateid::ANONYMOUS, 0, 1 << 20)])).await;
+    }
+    (sent() - before) / SIZES[0]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restart_moves_nothing_and_drain_moves_the_disk() {
+    let mut farm = warm();
+    farm.nodes[2].take().unwrap().terminate();
+    assert_eq!(total(&farm, "forebay_transfer_received_bytes_total"), 0);
+    start(&mut farm, 2);
+    farm.wait_for_ring();
+    // After the restart its chunks are only on its disk.
+    let text = run(&farm, 2, &["drain"]);
+    assert!(text.contains("% of") && text.contains("the node has stopped"), "{text}");
+    farm.nodes[2] = None;
+    farm.wait_for_ring();
+    farm.wait("the others have all chunks", || stored_chunks(&farm, 0) + stored_chunks(&farm, 1) == FILES);
+    assert_eq!(read_all(&farm, 0).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn data_that_was_read_again_has_a_copy_in_another_zone_and_survives_a_kill() {
+    let mut farm = warm();
+    let deadline = std::time::Instant::now() + forebay_fixtures::HANG_TIMEOUT;
+    // An owner learns of a read only if it is its own client's, or the first of another node.
+    while stored_chunks(&farm, 2) < FILES || stored_chunks(&farm, 0) + stored_chunks(&farm, 1) < FILES {
+        assert!(std::time::Instant::now() < deadline, "each zone has a copy of each file");
+        for node in 0..3 {
+            assert_eq!(read_all(&farm, node).await, 0);
+        }
+    }
+    assert!(total(&farm, "forebay_peer_cross_zone_bytes_total") >= BYTES);
+    farm.kill(2);
+    farm.wait_for_ring();
+    assert_eq!(read_all(&farm, 0).await, 0);
+}
