@@ -263,7 +263,9 @@ impl ControlListener {
         let authenticate = move |request| require_node(&verifier, request);
         let raft = InterceptedService::new(Grpc::service(identity.node.0, raft), authenticate);
         let service = self.service(Some(identity.clone()));
-        self.serve(tonic::transport::Server::builder().add_service(service).add_service(raft), incoming);
+        // Members cancel calls routinely. By default, twenty that a busy node has not yet seen would end the connection.
+        let mut server = tonic::transport::Server::builder().http2_max_pending_accept_reset_streams(Some(usize::MAX));
+        self.serve(server.add_service(service).add_service(raft), incoming);
         connections
     }
 
@@ -682,6 +684,9 @@ impl JoinConnection {
         response.map(|response| response.into_inner().payload).map_err(|status| status.message().to_owned())
     }
 }
+
+#[cfg(test)]
+mod busy_node;
 
 #[cfg(test)]
 mod tests {

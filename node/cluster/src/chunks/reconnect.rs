@@ -128,9 +128,10 @@ async fn establish(shared: &PeerShared) -> Result<Established, HandshakeError> {
 
 fn report_connect_failure(shared: &PeerShared, error: &HandshakeError) {
     shared.metrics.connect_failures.increment(1);
-    match error.refusal() {
-        Some(reason) => {
-            shared.metrics.refuse(reason);
+    error.refusal().into_iter().for_each(|reason| shared.metrics.refuse(reason));
+    // A node that is joining has bound its port, but does not respond yet.
+    match error.refusal().filter(|_| !matches!(error, HandshakeError::TimedOut)) {
+        Some(_) => {
             tracing::warn!(node = shared.node.0, address = %shared.address, %error, "peer handshake rejected");
         }
         None => tracing::debug!(node = shared.node.0, address = %shared.address, %error, "cannot connect to peer"),
