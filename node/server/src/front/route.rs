@@ -1,7 +1,7 @@
 //! Decides from its first operation whether a COMPOUND belongs to this node or to another.
 //!
-//! Invariant: no node reports a session as unknown while its home node lives. Linux would create a new session, and
-//! with connections to several nodes it would never stop doing so.
+//! Invariant: no node reports a session as unknown while its home node may have it. Linux would create a new session,
+//! and with connections to several nodes it would never stop doing so.
 
 use std::net::SocketAddr;
 
@@ -99,8 +99,14 @@ fn by_epoch(server: &Server, epoch: u32) -> Route {
 }
 
 fn by_epoch_in(server: &Server, state: &State, epoch: u32) -> Route {
-    let node = state.nodes.iter().find(|(_, node)| node.epoch == epoch && node.state != NodeState::Lost);
-    node.map_or(Route::Local, |(node, _)| by_home(server, state, Home { node, epoch }))
+    home_of_epoch(state, epoch).map_or(Route::Local, |home| by_home(server, state, home))
+}
+
+/// The process with this boot epoch, if it may have sessions. One that drains stops listening some time before it exits.
+fn home_of_epoch(state: &State, epoch: u32) -> Option<Home> {
+    let (node, record) = state.nodes.iter().find(|(_, node)| node.epoch == epoch && node.state != NodeState::Lost)?;
+    let home = Home { node, epoch };
+    (record.state != NodeState::Draining || state.clients.iter().any(|client| client.home == home)).then_some(home)
 }
 
 fn by_home(server: &Server, state: &State, home: Home) -> Route {
@@ -129,7 +135,32 @@ fn successor(server: &Server, state: &State, client: u64) -> Option<Route> {
 
 #[cfg(test)]
 mod tests {
+    use forebay_meta::{
+        Command,
+        state::{Bytes, Changes, ClientRecord, NodeDescription},
+    };
+
     use super::*;
+
+    #[test]
+    fn draining_node_is_no_home_once_its_last_client_has_left() {
+        let (mut state, node, epoch) = (State::default(), NodeId(1), 1);
+        let mut home_after = |command| {
+            let _ = state.apply(&command, &mut Changes::default());
+            home_of_epoch(&state, epoch)
+        };
+        let ([nfs, peer, control, zone], home) = (Default::default(), Home { node, epoch });
+        let description = NodeDescription { nfs, peer, control, zone, weight: 64, may_vote: true };
+        home_after(Command::Join { node, description });
+        home_after(Command::StartEpoch { node });
+        assert_eq!(home_after(Command::SetNodeState { node, epoch, state: NodeState::Serving }), Some(home));
+        let [owner, principal] = [(); 2].map(|()| Bytes(b"a".to_vec()));
+        let (clientid, verifier) = (1 << 32, [1; 8]);
+        let record = ClientRecord { owner, clientid, verifier, principal, home, sequence: 1, reclaim_until_ms: None };
+        home_after(Command::RecordClient(record));
+        assert_eq!(home_after(Command::SetNodeState { node, epoch, state: NodeState::Draining }), Some(home));
+        assert_eq!(home_after(Command::MoveClient { clientid, from: home, to: Home::NONE }), None);
+    }
 
     fn operation(number: OpNumber, arguments: &[u8]) -> Vec<u8> {
         [&(number as u32).to_be_bytes()[..], arguments].concat()

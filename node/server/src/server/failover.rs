@@ -58,7 +58,9 @@ impl Server {
         });
         for client in migrated {
             let name = self.clients.lock().name(client);
-            tracing::warn!(client = client.0, name, "client adopted by another node");
+            if self.clients.lock().shared(client).is_none_or(|shared| shared.migration() == MigrationState::Here) {
+                tracing::warn!(client = client.0, name, "client adopted by another node");
+            }
             self.lifecycle.lock().end_removal(client);
             self.drop_migrated(client);
         }
