@@ -146,7 +146,7 @@ async fn start_on(
                 let transfers = health.transfers.get_or_init(|| transfers);
                 fleet
                     .iter()
-                    .for_each(|fleet| cluster.run(storage::move_out_when_at_risk(fleet.clone(), transfers.clone())));
+                    .for_each(|fleet| cluster.run(storage::copy_out_when_at_risk(fleet.clone(), transfers.clone())));
             }
             let exports = Exports::start(cluster, server.clone(), network.clone());
             (server, exports)

@@ -50,11 +50,12 @@ impl Context {
         remote: Arc<dyn RemoteSource>,
         ownership: Box<dyn Ownership>,
         options: CachedOptions,
+        capacity: u64,
     ) -> Self {
         Self {
             remote,
             counters: CachedCounters::new(export),
-            ledger: Ledger::new(export),
+            ledger: Ledger::new(export, capacity),
             waits: Waits::new(export),
             is_nfs3: url.starts_with("nfs3://"),
             is_prefetching: AtomicBool::new(true),

@@ -42,9 +42,9 @@ use super::{
 mod access;
 mod access_overflow;
 mod future_ctime;
-mod heir;
 mod mutation;
 mod names;
+mod pending_inheritance;
 mod prefetched;
 mod removal;
 mod request;
@@ -200,7 +200,7 @@ pub struct ColdState {
     pub(crate) may_hide_change: bool,
     /// The number of [`Retained`] pins.
     retainers: u32,
-    heir: Option<Box<heir::Heir>>,
+    inheritance: Option<Box<pending_inheritance::PendingInheritance>>,
     /// The dentries of a directory.
     dentries: Option<DentryCache>,
 }

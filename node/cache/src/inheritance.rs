@@ -38,8 +38,8 @@ pub(crate) fn proposal(file: FileKey, wcc: &WccData) -> Option<Inheritance> {
     let before = FileAttributes { change: wcc.before?, ..after.clone() };
     // A WRITE in the same tick must change the mtime, and that tick must be over at the confirmation.
     let is_provable = after.modified != after.changed && after.changed.nanoseconds != 0;
-    let has_heir = is_provable && after.links > 0 && may_inherit(after);
-    has_heir.then(|| Inheritance::new(file, version_of(&before), version_of(after)))
+    let is_eligible = is_provable && after.links > 0 && may_inherit(after);
+    is_eligible.then(|| Inheritance::new(file, version_of(&before), version_of(after)))
 }
 
 /// Whether a SETATTR neither changes a file's data nor can hide that another mutation has.
@@ -54,14 +54,14 @@ pub(crate) fn may_inherit(attributes: &FileAttributes) -> bool {
 }
 
 /// The file owner's proposals that await confirmation, oldest first. A task runs while there are any.
-pub(crate) struct Heirs {
+pub(crate) struct InheritanceQueue {
     context: Arc<Context>,
     attributes: Arc<AttributeCache>,
     data: Arc<DataCache>,
     waiting: Mutex<VecDeque<(Instant, Arc<CachedFile>)>>,
 }
 
-impl Heirs {
+impl InheritanceQueue {
     pub(crate) fn new(context: Arc<Context>, attributes: Arc<AttributeCache>, data: Arc<DataCache>) -> Arc<Self> {
         Arc::new(Self { context, attributes, data, waiting: Mutex::default() })
     }
@@ -74,7 +74,7 @@ impl Heirs {
     /// Takes a proposal while its mutation is in flight.
     pub(crate) fn propose(self: &Arc<Self>, file: Arc<CachedFile>, inheritance: Inheritance) {
         let now = Instant::now();
-        if !self.is_enabled() || !file.state().accept_heir(inheritance, now) {
+        if !self.is_enabled() || !file.state().accept_inheritance(inheritance, now) {
             return;
         }
         let mut waiting = self.waiting.lock();
@@ -112,7 +112,7 @@ impl Heirs {
 
     fn confirm(&self, file: &CachedFile, proposed_at: Instant) -> Option<Inheritance> {
         let (ownership, key, mut state) = (&self.context.ownership, file.cluster_key(), file.state());
-        state.check_heir_since(ownership.owned_since(key));
-        state.confirm_heir(proposed_at).filter(|_| ownership.is_owner(key) && !ownership.is_changing(key))
+        state.check_inheritance_since(ownership.owned_since(key));
+        state.confirm_inheritance(proposed_at).filter(|_| ownership.is_owner(key) && !ownership.is_changing(key))
     }
 }

@@ -63,7 +63,8 @@ use xxhash_rust::xxh3::xxh3_64;
 pub use self::compat::root::*;
 use self::{
     attributes::AttributeCache, context::Context, counters::CachedCounters, data::DataCache, directory::DirectoryCache,
-    inheritance::Heirs, ownership::Standalone, prefetcher::Prefetcher, repair::Repair, single_flight::SingleFlight,
+    inheritance::InheritanceQueue, ownership::Standalone, prefetcher::Prefetcher, repair::Repair,
+    single_flight::SingleFlight,
 };
 pub use self::{
     attributes::FileHorizons,
@@ -96,7 +97,7 @@ pub struct CachedSource {
     directories: Arc<DirectoryCache>,
     prefetcher: Arc<Prefetcher>,
     repair: Repair,
-    heirs: Arc<Heirs>,
+    inheritances: Arc<InheritanceQueue>,
     written: written::WrittenFiles,
     /// The objects that are being fetched for a peer's prefetch, by key.
     peer_prefetches: SingleFlight<u128, ()>,
@@ -149,13 +150,15 @@ impl CachedSource {
             Some(cluster) => Box::new(cluster),
             None => Box::new(Standalone(remote.clone())),
         };
-        let context = Arc::new(Context::new((name, url), remote, ownership, options));
+        let stats = cache.stats();
+        let capacity = stats.ram.capacity + stats.nvme.capacity;
+        let context = Arc::new(Context::new((name, url), remote, ownership, options, capacity));
         let attributes = Arc::new(AttributeCache::new(context.clone(), url, seed));
         let data = Arc::new(DataCache::new(context.clone(), attributes.clone(), cache, export_number(name), url));
         let directories = Arc::new(DirectoryCache::new(context.clone(), attributes.clone(), data.clone()));
         let prefetcher =
             Arc::new(Prefetcher::new(context.clone(), attributes.clone(), data.clone(), directories.clone()));
-        let heirs = Heirs::new(context.clone(), attributes.clone(), data.clone());
+        let inheritances = InheritanceQueue::new(context.clone(), attributes.clone(), data.clone());
         let repair = Repair::new(context.clone(), attributes.clone());
         Arc::new(Self {
             context,
@@ -164,7 +167,7 @@ impl CachedSource {
             directories,
             prefetcher,
             repair,
-            heirs,
+            inheritances,
             written: written::WrittenFiles::default(),
             peer_prefetches: SingleFlight::default(),
             cluster,

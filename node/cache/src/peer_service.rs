@@ -457,7 +457,7 @@ impl ExportCache for CachedSource {
             state.begin_mutation(late_ticket);
         }
         let (nonce, policy) = (self.attributes.next_nonce(), self.policy());
-        state.check_heir_at_release(after);
+        state.check_inheritance_at_release(after);
         // The peer's post-operation attributes are current only if no other mutation overlapped with its own.
         let is_exclusive = state.changing == 1 && Some(state.epoch) == ticket;
         let after = after.filter(|after| after.kind == file.kind() && is_exclusive);
@@ -500,12 +500,12 @@ impl ExportCache for CachedSource {
 
     fn propose_inheritance(&self, inheritance: Inheritance) {
         if let Some(file) = self.attributes.table.peek(inheritance.file.to_u128()) {
-            self.heirs.propose(file, inheritance);
+            self.inheritances.propose(file, inheritance);
         }
     }
 
     fn inherit(&self, inheritance: Inheritance) {
-        self.heirs.inherit(inheritance);
+        self.inheritances.inherit(inheritance);
     }
 
     fn names(&self, dir: &ObjectId, names: &[Bytes]) -> Vec<NameResolution> {

@@ -106,7 +106,7 @@ impl<'a> Mutation<'a> {
 
     fn finish(&self, after: Option<&FileAttributes>, carried: Option<CarriedContent>) {
         let mut state = self.file.state();
-        state.check_heir(self.unchanged);
+        state.check_inheritance(self.unchanged);
         // Another mutation may have begun during the cache update.
         let is_exclusive = state.changing == 1 && state.epoch == self.ticket;
         let carried = carried.filter(|_| is_exclusive);
@@ -345,7 +345,7 @@ impl CachedSource {
             let is_last_link = state.attributes.links <= 1
                 && state.expected_change().is_some()
                 && matches!(how, Relink::Remove { .. });
-            self.heirs.is_enabled() && may_inherit(&state.attributes) && !is_last_link
+            self.inheritances.is_enabled() && may_inherit(&state.attributes) && !is_last_link
         };
         let (remote, ctx) = (&*self.context.remote, for_client(user));
         if is_watched { remote.relink(&ctx, &file.id(), how).await } else { how.send(remote, &ctx, &file.id()).await }

@@ -75,7 +75,7 @@ pub(super) fn serve_peers(cluster: &Cluster, network: &Arc<RemoteSources>) -> Op
 }
 
 /// Copies the stores' data to other nodes when EC2 recommends a rebalance. The node serves on.
-pub(super) async fn move_out_when_at_risk(fleet: Fleet, transfers: Arc<Transfers>) {
+pub(super) async fn copy_out_when_at_risk(fleet: Fleet, transfers: Arc<Transfers>) {
     while !fleet.status().at_risk {
         tokio::time::sleep(RISK_POLL).await;
     }

@@ -233,6 +233,8 @@ impl Cache {
                 if let Some(store) = placement.durable.then(|| self.stores.home(key)).flatten() {
                     self.record_request(key, bytes.len());
                     store.offer_now(*key, bytes.clone(), placement);
+                } else {
+                    self.stores.running().for_each(|store| store.record_first_read(key));
                 }
             }
         }
@@ -333,8 +335,7 @@ impl Cache {
     /// Reads a chunk from the device into RAM, ahead of a stream.
     pub async fn read_ahead(&self, key: &ChunkKey) {
         let key = &self.inherited.key(key);
-        let fill = if self.ram.is_full() { Fill::Stream } else { Fill::Read };
-        if let Some((_, Tier::Nvme)) = self.get_from_stores(key, fill).await {
+        if let Some((_, Tier::Nvme)) = self.get_from_stores(key, Fill::Stream).await {
             self.metrics.hits_nvme.increment(1);
         }
     }
@@ -387,7 +388,6 @@ impl Cache {
         let uses = if fill == Fill::Read { Uses::One } else { Uses::None };
         // A prefetched chunk enters a full tier at its first read.
         let is_postponed = fill != Fill::Read && home.is_some_and(|store| store.is_full());
-        let fill = if is_postponed || self.ram.is_full() { fill } else { Fill::Read };
         self.finish_eviction(self.ram.place(
             key,
             bytes.clone(),

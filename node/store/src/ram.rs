@@ -61,6 +61,8 @@ struct Entry {
     /// The remaining hits to report as [`Notice::Reread`], and the earliest time for the next.
     rereads: u8,
     reread_at: u64,
+    /// It was prefetched, and no client has read it yet.
+    is_unread: bool,
 }
 
 /// What a hit means for the NVMe store.
@@ -184,19 +186,23 @@ impl Ram {
         }
         let epoch = self.epochs.now();
         let is_reused = epoch.saturating_sub(entry.epoch) >= REUSE_AFTER;
-        if !is_reused && (entry.rereads == 0 || (self.clock)() < entry.reread_at) {
+        if !is_reused && !entry.is_unread && (entry.rereads == 0 || (self.clock)() < entry.reread_at) {
             return Some((entry.bytes, Notice::Nothing));
         }
         let _no_insertions = self.files(key.file).lock();
-        let Some(current) = self.cache.peek(key).filter(|it| (it.epoch, it.rereads) == (entry.epoch, entry.rereads))
-        else {
+        let state = |it: &Entry| (it.epoch, it.rereads, it.is_unread);
+        let Some(current) = self.cache.peek(key).filter(|it| state(it) == state(&entry)) else {
             return Some((entry.bytes, Notice::Nothing));
         };
-        let (rereads, reread_at) = (current.rereads.saturating_sub(1), (self.clock)() + REREAD_AFTER_SECONDS);
-        let epoch = if is_reused { epoch } else { current.epoch };
+        let (notice, epoch, rereads) = match (current.is_unread, is_reused) {
+            (true, _) => (Notice::FirstRead(Placement::default(), Evicted(Vec::new())), epoch, current.rereads),
+            (false, true) => (Notice::Reused, epoch, current.rereads.saturating_sub(1)),
+            (false, false) => (Notice::Reread, current.epoch, current.rereads.saturating_sub(1)),
+        };
+        let reread_at = (self.clock)() + REREAD_AFTER_SECONDS;
         // The weight is unchanged, so this evicts nothing.
-        let _ = self.cache.replace(*key, Entry { epoch, rereads, reread_at, ..current }, true);
-        Some((entry.bytes, if is_reused { Notice::Reused } else { Notice::Reread }))
+        let _ = self.cache.replace(*key, Entry { epoch, rereads, reread_at, is_unread: false, ..current }, true);
+        Some((entry.bytes, notice))
     }
 
     fn read_unread(&self, key: &ChunkKey) -> Option<(Bytes, Notice)> {
@@ -208,7 +214,7 @@ impl Ram {
         if self.has_expired(expiry(waiting.placement.expires)) {
             return None;
         }
-        let evicted = self.insert_listed(&mut files, *key, waiting.bytes.clone(), waiting.placement.expires);
+        let evicted = self.insert_listed(&mut files, *key, waiting.bytes.clone(), (waiting.placement.expires, false));
         Some((waiting.bytes, Notice::FirstRead(waiting.placement, evicted)))
     }
 
@@ -231,7 +237,7 @@ impl Ram {
     }
 
     pub(crate) fn is_unread(&self, key: &ChunkKey) -> bool {
-        self.unread.lock().get(key).is_some()
+        self.cache.peek(key).map_or_else(|| self.unread.lock().get(key).is_some(), |entry| entry.is_unread)
     }
 
     /// Whether an insertion may evict. Shards fill unevenly, so that begins before the capacity is reached.
@@ -262,15 +268,16 @@ impl Ram {
         !self.is_full() || self.unread.lock().has_room(fill, coming, (self.clock)())
     }
 
-    /// Inserts a chunk into the tier, or beside it if it is prefetched.
+    /// Inserts a chunk into the tier. One that is prefetched waits beside it if the tier is full or the chunk is durable.
     pub(crate) fn place(&self, key: ChunkKey, bytes: Bytes, placement: Placement, fill: Fill) -> Evicted {
         let mut files = self.files(key.file).lock();
-        if matches!(fill, Fill::Stream | Fill::Guess) && self.peek_tier(&key).is_none() {
+        let is_unread = matches!(fill, Fill::Stream | Fill::Guess) && self.peek_tier(&key).is_none();
+        if is_unread && (placement.durable || self.is_full()) {
             self.unread.lock().insert(key, bytes, placement, fill, (self.clock)());
             return Evicted(Vec::new());
         }
         self.unread.lock().take(&key);
-        self.insert_listed(&mut files, key, bytes, placement.expires)
+        self.insert_listed(&mut files, key, bytes, (placement.expires, is_unread))
     }
 
     /// Records that `part` of a chunk is sent to a socket.
@@ -322,11 +329,11 @@ impl Ram {
         files: &mut HashMap<u128, Versions>,
         key: ChunkKey,
         bytes: Bytes,
-        expires: Option<u64>,
+        (expires, is_unread): (Option<u64>, bool),
     ) -> Evicted {
         let sent = (bytes.len() >= ZERO_COPY_MIN && !is_frozen(&bytes)).then(Arc::default);
         let (epoch, reread_at) = (self.epochs.now(), (self.clock)() + REREAD_AFTER_SECONDS);
-        let entry = Entry { bytes, expires: expiry(expires), sent, epoch, rereads: REREADS, reread_at };
+        let entry = Entry { bytes, expires: expiry(expires), sent, epoch, rereads: REREADS, reread_at, is_unread };
         let evicted = Evicted(self.cache.insert_with_lifecycle(key, entry));
         if self.cache.contains_key(&key) {
             let chunks = files.entry(key.file).or_default();

@@ -195,8 +195,8 @@ impl AttributeCache {
             return;
         }
         let owned_since = self.context.ownership.owned_since(file.cluster_key());
-        state.check_heir_since(owned_since);
-        if state.is_heir() {
+        state.check_inheritance_since(owned_since);
+        if state.has_inherited_id() {
             return;
         }
         if owned_since.is_some_and(|since| state.asked.is_none_or(|validated_at| validated_at < since))

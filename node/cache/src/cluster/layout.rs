@@ -6,6 +6,7 @@ use forebay_cluster::View;
 use forebay_coherence::coherence::Coherence;
 use forebay_meta::state::{FileKey, NodeId, NodeState};
 use forebay_proto::cluster::{Ring, Stripe};
+use metrics::{Counter, counter};
 
 use crate::CHUNK;
 
@@ -20,6 +21,21 @@ pub(super) type Place = (FileKey, Stripe);
 
 pub(super) fn place_of(file: u128, index: u32) -> Place {
     (FileKey::of_digest(file), Stripe::of(u64::from(index) * CHUNK))
+}
+
+/// Counts the bytes that arrive from nodes in other zones.
+pub(super) struct CrossZoneMeter(Arc<Coherence>, Counter);
+
+impl CrossZoneMeter {
+    pub(super) fn new(coherence: Arc<Coherence>) -> Self {
+        Self(coherence, counter!("forebay_peer_cross_zone_bytes_total"))
+    }
+
+    pub(super) fn count(&self, from: NodeId, bytes: usize) {
+        if Layout::is_other_zone(&self.0, from) {
+            self.1.increment(bytes as u64);
+        }
+    }
 }
 
 /// A ring, with its nodes' zones and states.

@@ -99,7 +99,7 @@ impl Ownership for ClusterContext {
             }
             match self.want(ctx, chunk, node, counters).await {
                 PeerFetch::Here(bytes) => {
-                    self.search.count(node, bytes.len());
+                    self.search.cross_zone.count(node, bytes.len());
                     return OwnerFetch::Data { bytes, is_repeated: self.record_peer_fetch(&chunk.key) };
                 }
                 PeerFetch::Elsewhere => self.coherence().wait_to_retry().await,
@@ -116,7 +116,7 @@ impl Ownership for ClusterContext {
         let fetched = tokio::time::timeout(self.hedge_after(node), fetched).await;
         match checked(length, fetched.unwrap_or(PeerFetch::Late), counters) {
             PeerFetch::Here(part) => {
-                self.search.count(node, part.len());
+                self.search.cross_zone.count(node, part.len());
                 PartFetch::Data(part)
             }
             PeerFetch::Miss | PeerFetch::Elsewhere => PartFetch::Miss,

@@ -19,12 +19,11 @@ use forebay_coherence::{coherence::Coherence, messages::TARGETS_MAX};
 use forebay_meta::state::NodeId;
 use forebay_store::{Cache, ChunkKey};
 use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
-use metrics::{Counter, counter};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    layout::{Layout, place_of},
+    layout::{CrossZoneMeter, Layout, place_of},
     transport::{ChunkPeers, PeerFetch, hedge_after},
 };
 use crate::CHUNK;
@@ -83,29 +82,13 @@ pub(crate) struct Search {
     silent: Mutex<HashMap<NodeId, Instant>>,
     /// The nodes that have been late with a chunk, each with the time until which it is left out.
     slow: Mutex<HashMap<NodeId, Instant>>,
-    cross_zone_bytes: Counter,
-}
-
-pub(super) fn cross_zone_counter() -> Counter {
-    counter!("forebay_peer_cross_zone_bytes_total")
+    pub(super) cross_zone: CrossZoneMeter,
 }
 
 impl Search {
     pub(super) fn new(coherence: Arc<Coherence>, peers: Arc<dyn ChunkPeers>) -> Arc<Self> {
-        Arc::new(Self {
-            coherence,
-            peers,
-            silent: Mutex::default(),
-            slow: Mutex::default(),
-            cross_zone_bytes: cross_zone_counter(),
-        })
-    }
-
-    /// Counts bytes that have arrived from a node.
-    pub(super) fn count(&self, from: NodeId, bytes: usize) {
-        if Layout::is_other_zone(&self.coherence, from) {
-            self.cross_zone_bytes.increment(bytes as u64);
-        }
+        let cross_zone = CrossZoneMeter::new(coherence.clone());
+        Arc::new(Self { coherence, peers, silent: Mutex::default(), slow: Mutex::default(), cross_zone })
     }
 
     /// Fetches those chunks that other nodes have and that are no longer than `length_max`, each with its version.
@@ -133,7 +116,7 @@ impl Search {
         let fetched = self.peers.fetch(node, self.coherence.epoch(), key, length, false);
         match tokio::time::timeout(hedge_after(&*self.peers, node), fetched).await {
             Ok(PeerFetch::Here(bytes)) if bytes.len() as u64 == length => {
-                self.count(node, bytes.len());
+                self.cross_zone.count(node, bytes.len());
                 Some(bytes)
             }
             Ok(PeerFetch::Late) | Err(_) => {

@@ -202,7 +202,11 @@ impl ClusterSource {
             Some(Ok(Response::Seen(replies))) if replies.len() == calls.len() => {
                 let data = replies.iter().flatten().filter_map(|reply| reply.object.as_ref().ok()?.data.as_ref());
                 let bytes: usize = data.map(Bytes::len).sum();
-                self.search.get().filter(|_| bytes > 0).into_iter().for_each(|search| search.count(node, bytes));
+                self.search
+                    .get()
+                    .filter(|_| bytes > 0)
+                    .into_iter()
+                    .for_each(|search| search.cross_zone.count(node, bytes));
                 let results = calls.into_iter().zip(replies);
                 let convert =
                     |((index, target, pending), reply): (

@@ -27,8 +27,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    layout::{Layout, Place, place_of},
-    search::{Holdings, HoldingsService, cross_zone_counter},
+    layout::{CrossZoneMeter, Layout, Place, place_of},
+    search::{Holdings, HoldingsService},
     transport::{ChunkPeers, PeerFetch},
 };
 
@@ -55,7 +55,7 @@ struct Offered {
     length: u32,
     export: u64,
     expires: Option<u64>,
-    /// The position in [`CLAIMS`].
+    /// The position in [`CLAIMS`], so that a later release can add claims. Chunks with an unknown one are skipped.
     claim: u8,
 }
 
@@ -103,7 +103,7 @@ pub struct Transfers {
     progress: Mutex<Option<MoveProgress>>,
     is_leaving: AtomicBool,
     received_bytes: Counter,
-    cross_zone_bytes: Counter,
+    cross_zone: CrossZoneMeter,
 }
 
 impl std::fmt::Debug for Transfers {
@@ -138,8 +138,8 @@ impl Outbox {
 impl Transfers {
     pub fn new(cache: Arc<Cache>, peers: Arc<dyn ChunkPeers>, coherence: Arc<Coherence>) -> Arc<Self> {
         let (moves, progress) = (AtomicU64::new(0), Mutex::default());
-        let (received_bytes, cross_zone_bytes) =
-            (counter!("forebay_transfer_received_bytes_total"), cross_zone_counter());
+        let (received_bytes, cross_zone) =
+            (counter!("forebay_transfer_received_bytes_total"), CrossZoneMeter::new(coherence.clone()));
         Arc::new(Self {
             cache,
             peers,
@@ -148,7 +148,7 @@ impl Transfers {
             progress,
             is_leaving: false.into(),
             received_bytes,
-            cross_zone_bytes,
+            cross_zone,
         })
     }
 
@@ -315,8 +315,7 @@ impl Transfers {
             None => match self.peers.fetch_offered(from, self.coherence.epoch(), key, chunk.length.into()).await {
                 PeerFetch::Here(bytes) => {
                     self.received_bytes.increment(bytes.len() as u64);
-                    let is_remote = Layout::is_other_zone(&self.coherence, from);
-                    self.cross_zone_bytes.increment(if is_remote { bytes.len() as u64 } else { 0 });
+                    self.cross_zone.count(from, bytes.len());
                     bytes
                 }
                 fetched => return fetched == PeerFetch::Miss,

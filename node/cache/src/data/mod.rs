@@ -502,7 +502,7 @@ impl DataCache {
     pub(crate) async fn insert_chunk(&self, key: ChunkKey, bytes: Bytes, placement: Placement, fill: Fill) {
         // A copy of a peer's chunk stays in RAM, and has cost the source nothing.
         if fill == Fill::Read && placement.durable {
-            self.context.ledger.record_demand(bytes.len() as u64);
+            self.context.ledger.record_demand(bytes.len() as u64, Instant::now());
         }
         self.cache.admit(key, bytes, placement, fill).await;
     }

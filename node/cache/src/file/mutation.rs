@@ -66,7 +66,7 @@ impl FileState {
                 nonce
             }
         };
-        let inherited = self.heir_id_after_mutation().inspect(|_| self.carried_ms = 0);
+        let inherited = self.inherited_id_after_mutation().inspect(|_| self.carried_ms = 0);
         // The source's clock may hide another machine's write in the same tick as this mutation.
         self.version = Version::tentative(inherited.unwrap_or(version_id));
         self.window = policy.min_timeout(self.attributes.kind);

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 /// Pauses of this many seconds in all fill the bucket, so that a new job does not suffer for an earlier one's waste.
 const REFILL_SECONDS: f64 = 128.0;
-/// A shorter interval between two requests is no pause: the job that has emptied the bucket is still running.
+/// A shorter interval between two requests or misses is no pause: the job that has emptied the bucket is still running.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug)]
@@ -20,11 +20,15 @@ impl Allowance {
     }
 
     pub(crate) fn covers(&mut self, bytes: u64, now: Instant) -> bool {
+        self.end_pause(now);
+        self.left >= bytes
+    }
+
+    pub(crate) fn end_pause(&mut self, now: Instant) {
         let pause = now.saturating_duration_since(std::mem::replace(&mut self.asked, now));
         if pause >= PAUSE_MIN {
             self.earn((pause.as_secs_f64() / REFILL_SECONDS * self.max as f64) as u64);
         }
-        self.left >= bytes
     }
 
     pub(crate) fn spend(&mut self, bytes: u64) {

@@ -30,6 +30,9 @@ const REWARD: u32 = 4;
 const ALLOWANCE_MAX: u64 = 64 << 20;
 /// The same for files that are fetched whole, of which a renderer maps many at once.
 const WHOLE_FILES_MAX: u64 = 256 << 20;
+/// A smaller cache has proportionally smaller allowances, down to the minimum.
+const FULL_ALLOWANCE_CAPACITY: u64 = 2 << 30;
+const ALLOWANCE_MIN: u64 = 16 << 20;
 /// Data that is used repays its allowance, and `1 / USE_SHARE` more. Data that missed earns each mechanism
 /// `1 / MISS_SHARE`. Four mechanisms fetch data, so they waste about a tenth of what clients need from the source.
 const USE_SHARE: u64 = 10;
@@ -149,7 +152,8 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    pub(crate) fn new(export: &str) -> Arc<Self> {
+    /// `capacity` is the size of the node's cache in bytes.
+    pub(crate) fn new(export: &str, capacity: u64) -> Arc<Self> {
         let counters = LABELS.map(|mechanism| {
             let count = |name: &'static str| {
                 Count::new(counter!(name, "export" => export.to_owned(), "mechanism" => mechanism))
@@ -160,8 +164,10 @@ impl Ledger {
                 wasted: count("forebay_prefetch_wasted_total"),
             }
         });
-        let mut allowances = [Allowance::new(ALLOWANCE_MAX, Instant::now()); LABELS.len()];
-        allowances[Mechanism::ReadAhead as usize] = Allowance::new(WHOLE_FILES_MAX, Instant::now());
+        let scaled =
+            |max: u64| (max * capacity.min(FULL_ALLOWANCE_CAPACITY) / FULL_ALLOWANCE_CAPACITY).max(ALLOWANCE_MIN);
+        let mut allowances = [Allowance::new(scaled(ALLOWANCE_MAX), Instant::now()); LABELS.len()];
+        allowances[Mechanism::ReadAhead as usize] = Allowance::new(scaled(WHOLE_FILES_MAX), Instant::now());
         let accounts = Accounts {
             outstanding: HashMap::new(),
             credit: CREDIT_MAX,
@@ -230,8 +236,11 @@ impl Ledger {
     }
 
     /// Records that data was fetched because a client needed it.
-    pub(crate) fn record_demand(&self, bytes: u64) {
-        self.accounts.lock().allowances.iter_mut().for_each(|allowance| allowance.earn(bytes / MISS_SHARE));
+    pub(crate) fn record_demand(&self, bytes: u64, now: Instant) {
+        for allowance in &mut self.accounts.lock().allowances {
+            allowance.end_pause(now);
+            allowance.earn(bytes / MISS_SHARE);
+        }
     }
 
     /// Whether a whole chunk may be fetched for a read that may need only a small part of it.
@@ -286,9 +295,24 @@ impl Ledger {
 mod tests {
     use super::*;
 
+    #[test]
+    fn busy_export_wastes_only_a_share_of_its_misses_however_rarely_it_speculates() {
+        let (ledger, start, mut wasted) = (Ledger::new("/x", 256 << 20), Instant::now(), 0);
+        for second in 0..1_000 {
+            let now = start + Duration::from_secs(second);
+            ledger.record_demand(CHUNK, now);
+            let allowance = &mut ledger.accounts.lock().allowances[Mechanism::ReadAhead as usize];
+            while second % 5 == 0 && allowance.covers(CHUNK, now) {
+                allowance.spend(CHUNK);
+                wasted += 1;
+            }
+        }
+        assert_eq!(wasted, 32 + 995 / MISS_SHARE);
+    }
+
     #[tokio::test]
     async fn unused_prefetches_exhaust_the_credit_and_are_counted_as_wasted() {
-        let ledger = Ledger::new("/x");
+        let ledger = Ledger::new("/x", 0);
         let mut items = (0..).map(|number: u128| Item::Head(number.into()));
         let mut issue_all =
             || items.by_ref().take_while(|item| ledger.issue(*item, Mechanism::Siblings, CALL_COST)).count();

@@ -73,6 +73,8 @@ const EXPIRING: u16 = 1 << 8;
 const EXPIRY_SEEN: u16 = 1 << 9;
 /// A prefetch of the object is in flight.
 const FETCHING: u16 = 1 << 10;
+/// A prefetch has found the object's filehandle stale.
+const STALE: u16 = 1 << 11;
 
 /// The [`Needs`] that clients have shown since an object's last validation, and the flags above. Marks are hints: a
 /// race can cost a prefetch, and never affects what is served.
@@ -111,6 +113,14 @@ impl Marks {
     pub(crate) fn take_expiring(&self) -> bool {
         let mark_seen = |bits| (bits & EXPIRING != 0).then_some(bits & !EXPIRING | EXPIRY_SEEN);
         self.0.fetch_update(Relaxed, Relaxed, mark_seen).is_ok()
+    }
+
+    pub(crate) fn set_stale(&self) {
+        self.0.fetch_or(STALE, Relaxed);
+    }
+
+    pub(crate) fn is_stale(&self) -> bool {
+        self.0.load(Relaxed) & STALE != 0
     }
 
     pub(crate) fn is_fetching(&self) -> bool {

@@ -9,7 +9,7 @@ use std::{
 
 use forebay_store::Fill;
 use forebay_vfs::{
-    Credentials, FileKind,
+    Credentials, FileKind, SourceError,
     remote::{LookupOptions, LookupTarget},
 };
 use tokio::sync::OwnedSemaphorePermit;
@@ -104,6 +104,9 @@ impl Prefetcher {
 
     /// Which of `needs` are worth prefetching.
     fn wanted(&self, user: &Credentials, mechanism: Mechanism, file: &CachedFile, needs: Needs) -> Needs {
+        if file.marks.is_stale() {
+            return Needs::NONE;
+        }
         let policy = self.context.policy();
         let margin = match mechanism {
             Mechanism::Refresh => 2 * policy.max_timeout(file.kind()) / REFRESH_SHARE,
@@ -289,7 +292,12 @@ impl Prefetcher {
                         claim.file.marks.reset();
                     }
                     // The error is left for a client's own request to find.
-                    Some(Err(_)) | None => this.context.ledger.record_failure(claim.item),
+                    failed => {
+                        if matches!(failed, Some(Err(SourceError::Stale | SourceError::BadHandle))) {
+                            claim.file.marks.set_stale();
+                        }
+                        this.context.ledger.record_failure(claim.item);
+                    }
                 }
             }
         });

@@ -79,13 +79,15 @@ impl Store {
         self.core.lock().is_full()
     }
 
-    /// Whether less than half of the store is in use, or it has data that has been idle for long.
+    /// Whether less than half of the store is in use, or it has long idle data and does not miss what it has evicted. A
+    /// long loop also leaves data idle for long.
     pub(crate) fn has_spare_room(&self) -> bool {
         let core = self.core.lock();
         let usage = core.index.usage();
-        let space = core.unpinned_space();
+        let (space, now) = (core.unpinned_space(), self.ram.epochs.now());
         usage.bytes - usage.pinned_bytes < space / 2
-            || core.index.ages.admits(EPOCHS_PER_CAPACITY as u32, self.ram.epochs.now(), space)
+            || core.index.ages.admits(EPOCHS_PER_CAPACITY as u32, now, space)
+                && !core.ghost_hits.are_frequent(now, space)
     }
 
     pub(crate) fn is_healthy(&self) -> bool {
@@ -100,6 +102,16 @@ impl Store {
             core.ghosts.insert(key, now, now);
         }
         is_stored
+    }
+
+    /// Records the first read from RAM of a prefetched chunk, unless the store has counted a use of it already.
+    pub(crate) fn record_first_read(&self, key: &ChunkKey) {
+        let mut core = self.core.lock();
+        if let Some(pending) = core.pending.get_mut(key).filter(|pending| pending.uses == Uses::None) {
+            pending.uses = Uses::One;
+        } else if core.index.find(key).is_some_and(|chunk| chunk.is_unread()) {
+            self.count_use(&mut core, key, true);
+        }
     }
 
     pub(super) fn touch(&self, core: &mut Core, key: &ChunkKey) -> bool {
@@ -161,6 +173,7 @@ impl Store {
         self.ram.epochs.advance(footprint(length));
         let now = self.ram.epochs.now();
         let interval = core.ghosts.take(&key, now);
+        core.ghost_hits.record(interval.map_or(0, |_| footprint(length)), now);
         let is_exempt = placement.pinned || core.pinned_files.contains_key(&key.file) || !core.is_full();
         if !is_exempt && interval.is_some_and(|interval| !core.index.ages.admits(interval, now, core.unpinned_space()))
         {

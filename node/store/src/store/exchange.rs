@@ -48,14 +48,14 @@ impl Store {
 
     /// How this store would hold a chunk of another node; `None` if the chunk is not worth what it would evict.
     pub(crate) fn uses_for(&self, claim: Claim) -> Option<Uses> {
-        let has_idle_data = self.has_spare_room();
+        let has_spare_room = self.has_spare_room();
         let core = self.core.lock();
         let (usage, space) = (core.index.usage(), core.unpinned_space());
-        let has_room = has_idle_data || usage.bytes - usage.pinned_bytes < space / 4 * 3;
+        let has_room = has_spare_room || usage.bytes - usage.pinned_bytes < space / 4 * 3;
         match claim {
             Claim::Reused => Some(Uses::Several),
             Claim::ReadOnce => {
-                (has_idle_data || !core.is_full() || core.spare_copy_bytes().is_some()).then_some(Uses::One)
+                (has_spare_room || !core.is_full() || core.spare_copy_bytes().is_some()).then_some(Uses::One)
             }
             Claim::HotCopy if core.index.copy_bytes[1] < space / COPY_SHARE => Some(Uses::Copy { is_protected: true }),
             Claim::HotCopy | Claim::Copy => has_room.then_some(Uses::Copy { is_protected: false }),

@@ -113,6 +113,10 @@ impl Chunk {
         Self { length_and_flags: self.length_and_flags & !OFFERED | if is_offered { OFFERED } else { 0 }, ..self }
     }
 
+    pub(super) fn is_unread(&self) -> bool {
+        self.length_and_flags & UNREAD != 0
+    }
+
     pub(super) fn is_copy(&self) -> bool {
         self.length_and_flags & COPY != 0
     }

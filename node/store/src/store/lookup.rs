@@ -131,8 +131,15 @@ impl Store {
             Lookup::InMemory(bytes) => return Some(bytes),
             Lookup::OnDevice(medium, chunk) => (medium, chunk),
         };
-        let bytes = self.on_thread(move |_| medium.read_chunk(&key, &chunk).ok()).await?;
-        self.core.lock().index.find(&key).is_some_and(|now| now.block == chunk.block).then_some(bytes)
+        let (read, medium) = self.on_thread(move |_| Some((medium.read_chunk(&key, &chunk), medium))).await?;
+        let mut core = self.core.lock();
+        core.medium.as_ref().filter(|now| Arc::ptr_eq(now, &medium) && !core.has_timed_out)?;
+        core.index.find(&key).filter(|now| now.block == chunk.block)?;
+        if matches!(read, Err(ReadError::Corrupt)) {
+            self.drop_corrupt(&mut core, &key);
+            self.wake(core);
+        }
+        read.ok()
     }
 
     /// Runs a device read on a blocking thread. `None` also if the store stalls.

@@ -117,6 +117,7 @@ struct Core {
     queue: VecDeque<Job>,
     deferred: admit::Backlog,
     ghosts: policy::Ghosts,
+    ghost_hits: policy::GhostHits,
     /// Whether the log has had to reclaim a segment.
     has_wrapped: bool,
     /// The number of removals and replacements so far, and when all tombstones were last durable.

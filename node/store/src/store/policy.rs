@@ -7,7 +7,7 @@
 //!   store's idlest data. A loop that exceeds the store thus leaves a fixed part of itself there.
 
 use super::index::{Ages, Chunk};
-use crate::ChunkKey;
+use crate::{ChunkKey, epochs::EPOCHS_PER_CAPACITY};
 
 /// The share of the unpinned space for reused chunks. Reclamation copies at most `5 / 3` bytes for each new one.
 const PROTECTED_SHARE: (u64, u64) = (5, 8);
@@ -54,6 +54,30 @@ pub(super) struct Protected {
 impl Protected {
     pub(super) fn covers(&self, chunk: &Chunk) -> bool {
         chunk.hit() && chunk.used >= self.since
+    }
+}
+
+/// The bytes of the chunks that missed after they had been evicted or declined. They halve in each [`Self::HALF_LIFE`].
+#[derive(Debug, Default)]
+pub(super) struct GhostHits {
+    bytes: u64,
+    period: u32,
+}
+
+impl GhostHits {
+    const HALF_LIFE: u32 = EPOCHS_PER_CAPACITY as u32 / 2;
+
+    pub(super) fn record(&mut self, bytes: u64, now: u32) {
+        *self = Self { bytes: self.recent(now) + bytes, period: now / Self::HALF_LIFE };
+    }
+
+    /// Whether a larger store would have had notably more hits.
+    pub(super) fn are_frequent(&self, now: u32, space: u64) -> bool {
+        self.recent(now) >= space / EPOCHS_PER_CAPACITY
+    }
+
+    fn recent(&self, now: u32) -> u64 {
+        self.bytes.checked_shr((now / Self::HALF_LIFE).saturating_sub(self.period)).unwrap_or(0)
     }
 }
 

@@ -82,6 +82,7 @@ impl Store {
             queue,
             deferred: Default::default(),
             ghosts: Default::default(),
+            ghost_hits: Default::default(),
             has_wrapped: recovered.log.free.len() <= FREE_TARGET,
             unpinned_exports: Vec::new(),
             removals: 0,

@@ -161,6 +161,23 @@ async fn new_working_set_is_adopted_within_three_passes() {
 }
 
 #[tokio::test]
+async fn first_read_of_a_prefetched_chunk_counts_as_one_use() {
+    // RAM is empty or full, and the chunk is written or may still be queued.
+    for (earlier, is_flushed) in [(0, true), (0, false), (HELD / 4, true), (HELD / 4, false)] {
+        let (cache, chunk) = (full_cache(), key(HELD.into(), 0));
+        play(&cache, 0..earlier).await;
+        cache.admit(chunk, Bytes::from_static(&DATA), durable(), Fill::Guess).await;
+        if is_flushed {
+            cache.flush().await.unwrap();
+        }
+        (0..3).for_each(|_| assert!(cache.ram(&chunk).is_some()));
+        cache.flush().await.unwrap();
+        let uses: Vec<u8> = cache.scan(|it| it.key == chunk).flatten().map(|it| it.uses).collect();
+        assert_eq!(uses, [1], "after {earlier} chunks, flushed: {is_flushed}");
+    }
+}
+
+#[tokio::test]
 async fn unread_chunks_evict_nothing_and_are_written_at_their_first_read() {
     let cache = full_cache();
     play(&cache, 0..2 * HELD).await;
@@ -238,6 +255,22 @@ async fn full_store_takes_only_hot_copies_and_protects_an_eighth_of_its_size() {
     assert!((HELD / 9..HELD / 6).contains(&copies), "{copies} of {HELD}");
     play(&cache, 2 * HELD..5 * HELD).await;
     assert!(files.clone().filter(|file| cache.contains(&key((*file).into(), 0)).is_some()).count() as u32 >= HELD / 9);
+}
+
+#[tokio::test]
+async fn store_has_no_spare_room_while_a_loop_exceeds_it_and_has_once_a_smaller_one_follows() {
+    let mut rng = seeded();
+    for tenths in [12, 20, 30] {
+        let (cache, files) = (full_cache(), 0..HELD * tenths / 10);
+        for pass in 1..=4 {
+            for batch in shuffled(files.clone(), &mut rng).chunks(50) {
+                play(&cache, batch.iter().copied()).await;
+                assert!(pass < 3 || !cache.has_spare_room(), "{tenths} tenths, pass {pass}");
+            }
+        }
+        play(&cache, (0..HELD / 4).cycle().take(5 * HELD as usize)).await;
+        assert!(cache.has_spare_room(), "{tenths} tenths");
+    }
 }
 
 async fn take(cache: &Cache, key: ChunkKey, claim: crate::Claim) {

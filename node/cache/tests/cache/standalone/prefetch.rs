@@ -195,6 +195,24 @@ async fn repeated_job_is_predicted_after_expiry_and_for_another_user() {
 }
 
 #[apply(in_virtual_time)]
+async fn files_that_were_removed_at_the_source_are_predicted_only_once() {
+    let paths = files(200, 1);
+    let client = Client::start(Consistency::Scratch, &paths).await;
+    client.cat_all(&paths).await;
+    let kept: Vec<_> = paths.iter().step_by(4).cloned().collect();
+    paths.iter().filter(|path| !kept.contains(path)).for_each(|path| client.bench.files.remove(path));
+    let mut issued = Vec::new();
+    for _ in 0..2 {
+        tokio::time::sleep(Duration::from_secs(120)).await;
+        let before = client.bench.cached.prefetch_totals().issued;
+        client.cat_all(&kept).await;
+        client.calls().await;
+        issued.push(client.bench.cached.prefetch_totals().issued - before);
+    }
+    assert!(issued[1] + 100 <= issued[0], "{issued:?}");
+}
+
+#[apply(in_virtual_time)]
 async fn predicted_open_still_sees_changes_and_checks_permissions() {
     let paths = files(1, 50);
     let mut client = Client::start(Consistency::CloseToOpen, &paths).await;
