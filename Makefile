@@ -50,7 +50,7 @@ if (($${#missing[@]})); then \
   apt-get -q install -y --no-install-recommends -o "DPkg::Path=$$quiet:/usr/sbin:/usr/bin:/sbin:/bin" "$${missing[@]}"; fi
 endef
 
-.PHONY: help demo check test test-long build-tests test-fleet test-kernels pictures simulate public-api nextest bench bench-distance dist licenses fmt deps-build deps-test deps-fleet deps-bench deps-dist cargo
+.PHONY: help demo check test test-long build-tests test-fleet test-kernels pictures simulate public-api nextest bench bench-distance farm-day dist licenses fmt deps-build deps-test deps-fleet deps-bench deps-dist cargo
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -107,6 +107,10 @@ bench-distance: deps-test ## benchmark real jobs with a distant source against k
 	@$(call install,$(DISTANCE_PACKAGES))
 	$(RELEASED) $(CARGO) build --release --locked -p forebay-node --bin forebay
 	$(RELEASED) $(CARGO) run --release --locked -p forebay-benches -- distance
+
+farm-day: deps-test ## run a day of a farm in 30 minutes, into bench-results/farm-day/; takes ARGS, such as ARGS="--seed 2"
+	$(RELEASED) $(CARGO) build --release --locked -p forebay-node -p forebay-benches --bin forebay --bin forebay-benches
+	$(BUILD)/release/forebay-benches farm-day $(ARGS)
 
 dist: deps-build deps-dist ## build .deb, .rpm, archive, SBOM and checksums into dist/; ARCH=aarch64 or x86_64 (default: this machine's)
 	PATH="$(abspath $(DIST_TOOLS))/bin:$$PATH" deploy/packages/build dist $(ARCH)

@@ -5,7 +5,7 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use anyhow::Result;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
-use crate::{cached, compare, distance, full, peer, report::Name, simulation, suites, workloads::Kind};
+use crate::{cached, compare, day, distance, full, peer, report::Name, simulation, suites, workloads::Kind};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -109,6 +109,8 @@ pub enum Command {
     Distance(distance::Options),
     /// Replay real jobs on up to 500 clients at once: directly, through one node and through three.
     Farm(distance::farm::Options),
+    /// Run a day of a farm in 30 minutes: 300 clients, a full cache, releases, and a fleet that scales and fails.
+    FarmDay(day::Options),
     /// Read more than the NVMe stores hold, in several patterns or from a trace, beside simulated eviction policies.
     Full(full::Options),
     /// Measure cold reads from a source that delivers 1, 4 and 40 MB/s, through one node and through three.

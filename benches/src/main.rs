@@ -7,6 +7,7 @@ mod cli;
 mod client;
 mod cluster;
 mod compare;
+mod day;
 mod distance;
 mod echo;
 mod encrypted;
@@ -52,7 +53,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> Result<()> {
     let cli = Cli::parse();
-    process::clean_up_on_signals();
+    process::clean_up_on_signals(matches!(cli.command, Command::FarmDay(_)));
     match cli.command {
         Command::All(args) => suites::run(&args.plan()),
         Command::Compare(args) => suites::run(&args.plan()?),
@@ -65,6 +66,7 @@ fn main() -> Result<()> {
         Command::SlowSource { seconds, readers } => slow_source::run(Duration::try_from_secs_f64(seconds)?, readers),
         Command::Distance(options) => distance::run(&options),
         Command::Farm(options) => distance::farm::run(&options),
+        Command::FarmDay(options) => day::run(&options),
         Command::Full(options) => full::run(&options),
         Command::Handles { files } => handles::run(files),
         Command::Exports { count } => exports::run(count.into()),

@@ -7,11 +7,12 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::Command,
-    sync::Mutex,
+    sync::{Mutex, atomic::Ordering},
     time::Duration,
 };
 
 use anyhow::{Context, Result, anyhow, ensure};
+use forebay_chaos::harness::INTERRUPTED;
 use forebay_fixtures::process::Process;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
@@ -158,8 +159,8 @@ impl Scratch {
 }
 
 /// Makes SIGINT, SIGTERM and SIGHUP kill the children and remove the directories before exiting. Call it before
-/// starting any thread.
-pub fn clean_up_on_signals() {
+/// starting any thread. With `is_harness`, the first signal only interrupts the chaos harness, which cleans up itself.
+pub fn clean_up_on_signals(is_harness: bool) {
     // SAFETY: a signal set is plain memory, and the calls change only this thread's mask, which later threads inherit.
     let signals = unsafe {
         let mut signals: libc::sigset_t = std::mem::zeroed();
@@ -173,7 +174,13 @@ pub fn clean_up_on_signals() {
     std::thread::spawn(move || {
         let mut signal = 0;
         // SAFETY: both outlive the call.
-        unsafe { libc::sigwait(&signals, &mut signal) };
+        let mut wait = || unsafe { libc::sigwait(&signals, &mut signal) };
+        wait();
+        if is_harness {
+            eprintln!("stopping; a second signal exits at once, and leaves namespaces and mounts behind");
+            INTERRUPTED.store(true, Ordering::Relaxed);
+            wait();
+        }
         update_cleanup_list(|(children, directories)| {
             for child in children.iter() {
                 // SAFETY: kill takes numbers; a child is taken off the list before it is reaped.
@@ -189,6 +196,13 @@ pub fn clean_up_on_signals() {
 
 fn update_cleanup_list(change: impl FnOnce(&mut (Vec<u32>, Vec<PathBuf>))) {
     change(&mut CLEANUP_LIST.lock().unwrap_or_else(std::sync::PoisonError::into_inner));
+}
+
+/// Lets this process, and those that it starts, open as many files as the hard limit allows.
+pub(crate) fn raise_descriptor_limit() -> Result<()> {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    let limit = getrlimit(Resource::Nofile);
+    Ok(setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?)
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail};
 
 /// A snapshot of a server's metrics.
 #[derive(Clone, Debug)]
-pub struct ServerMetrics(String);
+pub struct ServerMetrics(pub(crate) String);
 
 impl ServerMetrics {
     /// Fetches `/metrics`.

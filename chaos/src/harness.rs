@@ -7,6 +7,7 @@ use std::{
     collections::BTreeSet,
     fs,
     net::Ipv4Addr,
+    path::Path,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -18,8 +19,9 @@ use anyhow::{Result, ensure};
 
 use crate::{
     lab::cluster::{Cluster, light_address},
+    plan::Plan,
     random::Random,
-    record::{Fault, Recorder, Sample},
+    record::{Fault, Record, Recorder, Sample},
     workload::{client_pool::ClientPool, kernels::KernelClients},
 };
 
@@ -46,12 +48,57 @@ pub struct Harness<'net> {
     /// Number of light clients.
     pub clients: u16,
     /// The highest ring epoch seen, and the time of the last poll.
-    pub(super) ring: Option<(u64, u64)>,
+    ring: Option<(u64, u64)>,
     /// Bytes read from the source before its last restart, and since.
-    pub(super) source_read: (u64, u64),
+    source_read: (u64, u64),
 }
 
-impl Harness<'_> {
+impl<'net> Harness<'net> {
+    pub fn new(
+        cluster: Cluster<'net>,
+        pool: ClientPool,
+        kernels: KernelClients<'net>,
+        recorder: Arc<Recorder>,
+        plan: &Plan,
+    ) -> Self {
+        let (random, deadline) = (Random::new(plan.seed, u64::MAX), Instant::now() + Duration::from_secs(plan.seconds));
+        Self {
+            cluster,
+            pool,
+            kernels,
+            random,
+            recorder,
+            deadline,
+            clients: plan.clients,
+            ring: None,
+            source_read: (0, 0),
+        }
+    }
+
+    /// Stops the clients, copies the processes' logs to `logs` if given, and returns the record.
+    ///
+    /// # Errors
+    /// Fails if the logs cannot be copied.
+    pub fn finish(mut self, logs: Option<&Path>) -> Result<Record> {
+        self.take_samples();
+        let (read, unique, tree) = (self.source_bytes(), self.pool.corpus.bytes(), self.cluster.tree());
+        // Stop the light clients first, because the kernel clients' final verification takes a while.
+        self.pool.shutdown(&tree);
+        self.kernels.finish(&self.recorder, &tree);
+        if let Some(logs) = logs {
+            self.cluster.save_logs(logs)?;
+        }
+        let mut record = self.recorder.take();
+        record.source_bytes = Some((read, unique + record.jobs.1));
+        record.address_overlap = self.cluster.addresses().ok().map(|monitor| monitor.longest_overlap());
+        Ok(record)
+    }
+
+    /// The file data that the source had sent at the last sample.
+    pub fn source_bytes(&self) -> u64 {
+        self.source_read.0 + self.source_read.1
+    }
+
     /// Sleeps for `time` while taking samples.
     ///
     /// # Errors
@@ -155,10 +202,10 @@ impl Harness<'_> {
     /// Saves the source's read counter. Call it before restarting the source.
     pub fn save_source_counter(&mut self) {
         self.take_samples();
-        self.source_read = (self.source_read.0 + self.source_read.1, 0);
+        self.source_read = (self.source_bytes(), 0);
     }
 
-    pub(super) fn take_samples(&mut self) {
+    fn take_samples(&mut self) {
         let at_us = self.recorder.now_us();
         let exits = self.cluster.reap_exited();
         let samples: Vec<Sample> = (self.cluster.running().into_iter())

@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, fmt::Write as _, fs, path::Path};
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
+use self::timeline::{Event, Line, Panel};
 use crate::{
     invariants::{Verdict, bounded_stalls::impact},
     plan::Plan,
@@ -160,6 +161,29 @@ impl Report {
         text
     }
 
+    fn chart(&self) -> String {
+        let panel = |title: &str, colour, value: fn(&TimelineSample) -> f64| Panel {
+            title: title.into(),
+            lines: vec![Line {
+                label: "",
+                colour,
+                points: (0..).map(f64::from).zip(self.timeline.iter().map(value)).collect(),
+            }],
+        };
+        let panels = [
+            panel("operations per second", "#26a", |second| second.operations.into()),
+            panel("longest latency, s", "#a50", |second| second.longest_ms / 1e3),
+        ];
+        let event = |fault: &FaultSummary| Event {
+            label: fault.what.clone(),
+            from: fault.from,
+            until: fault.until.unwrap_or(fault.from + 1.0),
+        };
+        let Plan { scenario, seed, clients, .. } = &self.plan;
+        let events: Vec<Event> = self.faults.iter().map(event).collect();
+        timeline::draw(&format!("{scenario}, seed {seed}, {clients} clients"), self.seconds, &events, &panels)
+    }
+
     /// Writes `report.md`, `report.json` and `timeline.svg`.
     ///
     /// # Errors
@@ -168,7 +192,7 @@ impl Report {
         fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
         fs::write(directory.join("report.md"), self.markdown())?;
         fs::write(directory.join("report.json"), serde_json::to_vec_pretty(self)?)?;
-        fs::write(directory.join("timeline.svg"), timeline::draw(self)).context("writing the timeline chart")
+        fs::write(directory.join("timeline.svg"), self.chart()).context("writing the timeline chart")
     }
 }
 

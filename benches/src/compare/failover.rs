@@ -109,6 +109,7 @@ impl Load {
             let options = ConnectOptions {
                 server,
                 local_address: Ipv4Addr::LOCALHOST,
+                user: 0,
                 timeout: Duration::from_secs(60),
                 max_backoff: LEASE / 2,
                 tls: None,

@@ -2,8 +2,8 @@
 //!
 //! The sizes are scaled down and the figures are counts: bytes from the source for each byte that clients read.
 
-mod policies;
-mod traces;
+pub(crate) mod policies;
+pub(crate) mod traces;
 
 use std::{
     path::{Path, PathBuf},

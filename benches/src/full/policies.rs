@@ -1,7 +1,8 @@
-//! Simulated eviction policies for chunks of equal size. Each returns, for every request, whether it misses.
+//! Simulated eviction policies.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
+/// Returns, for every request of a trace, whether it misses a cache of so many chunks.
 pub(super) type Policy = fn(&[u64], usize) -> Vec<bool>;
 
 pub(super) const ALL: [(&str, Policy); 3] = [("LRU", lru), ("S3-FIFO", s3_fifo), ("Belady", belady)];
@@ -34,36 +35,61 @@ fn belady(trace: &[u64], size: usize) -> Vec<bool> {
     by_rank(trace, size, ranks.into_iter().rev())
 }
 
-/// As in Yang et al., "FIFO queues are all you need for cache eviction" (SOSP 2023).
 fn s3_fifo(trace: &[u64], size: usize) -> Vec<bool> {
-    let (mut small, mut main, mut hits) = (VecDeque::new(), VecDeque::new(), HashMap::<u64, u8>::new());
-    let (mut ghosts, mut evictions) = (HashMap::new(), 0_usize);
-    let request = |chunk: &u64| {
-        if let Some(hits) = hits.get_mut(chunk) {
+    let mut cache = S3Fifo::default();
+    trace.iter().map(|chunk| cache.misses(*chunk, 1, size as u64)).collect()
+}
+
+/// As in Yang et al., "FIFO queues are all you need for cache eviction" (SOSP 2023).
+#[derive(Debug, Default)]
+pub(crate) struct S3Fifo {
+    /// Chunks and their sizes.
+    small: VecDeque<(u64, u64)>,
+    main: VecDeque<(u64, u64)>,
+    small_size: u64,
+    size: u64,
+    hits: HashMap<u64, u8>,
+    /// The value of `evicted` when a chunk left the small queue.
+    ghosts: HashMap<u64, u64>,
+    evicted: u64,
+}
+
+impl S3Fifo {
+    /// Requests a chunk. The capacity may differ between requests.
+    pub(crate) fn misses(&mut self, chunk: u64, size: u64, capacity: u64) -> bool {
+        self.shrink(capacity, capacity);
+        if let Some(hits) = self.hits.get_mut(&chunk) {
             *hits = (*hits + 1).min(3);
             return false;
         }
-        let is_ghost = ghosts.remove(chunk).is_some_and(|at| evictions - at <= size * 9 / 10);
-        while hits.len() >= size.max(1) {
-            let from_small = small.len() > size / 10 || main.is_empty();
-            let Some(victim) = (if from_small { small.pop_front() } else { main.pop_front() }) else { break };
-            match hits.remove(&victim) {
-                Some(count @ 1..) => {
-                    hits.insert(victim, if from_small { 0 } else { count - 1 });
-                    main.push_back(victim);
-                }
-                _ if from_small => {
-                    evictions += 1;
-                    ghosts.insert(victim, evictions);
-                }
-                _ => {}
+        let is_ghost = self.ghosts.remove(&chunk).is_some_and(|at| self.evicted - at <= capacity * 9 / 10);
+        self.shrink(capacity.saturating_sub(size), capacity);
+        if is_ghost { &mut self.main } else { &mut self.small }.push_back((chunk, size));
+        self.small_size += if is_ghost { 0 } else { size };
+        self.size += size;
+        self.hits.insert(chunk, 0);
+        true
+    }
+
+    fn shrink(&mut self, to: u64, capacity: u64) {
+        while self.size > to {
+            let from_small = self.small_size > capacity / 10 || self.main.is_empty();
+            let Some((victim, size)) = if from_small { &mut self.small } else { &mut self.main }.pop_front() else {
+                break;
+            };
+            self.small_size -= if from_small { size } else { 0 };
+            if let Some(count @ 1..) = self.hits.remove(&victim) {
+                self.hits.insert(victim, if from_small { 0 } else { count - 1 });
+                self.main.push_back((victim, size));
+                continue;
+            }
+            self.size -= size;
+            if from_small {
+                self.evicted += size;
+                self.ghosts.insert(victim, self.evicted);
             }
         }
-        if is_ghost { &mut main } else { &mut small }.push_back(*chunk);
-        hits.insert(*chunk, 0);
-        true
-    };
-    trace.iter().map(request).collect()
+    }
 }
 
 #[cfg(test)]

@@ -6,7 +6,29 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
 use fastrand::Rng;
 
-pub(super) const CHUNK: u64 = 1 << 20;
+pub(crate) const CHUNK: u64 = 1 << 20;
+
+/// Zipf's distribution with exponent 0.9.
+#[derive(Debug)]
+pub(crate) struct Zipf {
+    sums: Vec<f64>,
+}
+
+impl Zipf {
+    pub(crate) fn new(ranks: usize) -> Self {
+        let add = |sum: &mut f64, rank: usize| {
+            *sum += (rank as f64).powf(-0.9);
+            Some(*sum)
+        };
+        Self { sums: (1..=ranks).scan(0.0, add).collect() }
+    }
+
+    /// The rank, counted from 0, for a uniform random number below 1.
+    pub(crate) fn rank(&self, uniform: f64) -> usize {
+        let point = uniform * self.sums.last().copied().unwrap_or_default();
+        self.sums.partition_point(|sum| *sum < point)
+    }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Read {
@@ -59,14 +81,8 @@ impl Pattern {
             Self::Scan => ((0..held / 2).chain(0..held / 2).chain(0..files).chain(0..held / 2).collect(), held / 2),
             Self::Cold => (shuffled()[..4 * held].to_vec(), 2 * held),
             Self::Zipf => {
-                let (by_rank, mut sum) = (shuffled(), 0.0);
-                let mut add = |rank: usize| {
-                    sum += (rank as f64).powf(-0.9);
-                    sum
-                };
-                let sums: Vec<f64> = (1..=files).map(&mut add).collect();
-                let points = (0..12 * held).map(|_| rng.f64() * sum);
-                (points.map(|point| by_rank[sums.partition_point(|sum| *sum < point)]).collect(), 4 * held)
+                let (by_rank, zipf) = (shuffled(), Zipf::new(files));
+                ((0..12 * held).map(|_| by_rank[zipf.rank(rng.f64())]).collect(), 4 * held)
             }
         };
         let mut warm_up: Vec<Read> = order.into_iter().map(|file| Read { file, offset: 0, length: size }).collect();

@@ -4,13 +4,13 @@ use std::{fs, path::PathBuf, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::harness::Harness;
+use crate::{harness::Harness, lab::cluster::Cluster};
 
-const DURATION: Duration = Duration::from_secs(20);
+pub const DURATION: Duration = Duration::from_secs(20);
 const PAUSE: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug)]
-enum Grey {
+pub enum Grey {
     CutFromSource,
     CutFromPeer,
     /// It can send to its peers, and receives nothing from them.
@@ -21,8 +21,10 @@ enum Grey {
     HungCacheDisk,
 }
 
+pub const OF_NETWORK: [Grey; 4] = [Grey::CutFromSource, Grey::CutFromPeer, Grey::OneWay, Grey::PacketLoss];
+
 pub(crate) fn of_network(harness: &mut Harness<'_>) -> Result<()> {
-    each(harness, &[Grey::CutFromSource, Grey::CutFromPeer, Grey::OneWay, Grey::PacketLoss])
+    each(harness, &OF_NETWORK)
 }
 
 pub(crate) fn of_disks(harness: &mut Harness<'_>) -> Result<()> {
@@ -47,8 +49,11 @@ fn each(harness: &mut Harness<'_>, kinds: &[Grey]) -> Result<()> {
     Ok(())
 }
 
-fn inject(harness: &mut Harness<'_>, kind: Grey, node: usize, others: &[usize]) -> Result<()> {
-    let cluster = &harness.cluster;
+/// Makes `node` half fail, until [`heal`]. The peer of [`Grey::CutFromPeer`] is the first of `others`.
+///
+/// # Errors
+/// Fails if the packet filter or the disk's fault cannot be set.
+pub fn begin(cluster: &Cluster<'_>, kind: Grey, node: usize, others: &[usize]) -> Result<()> {
     let from = |sender| vec![format!("ip saddr {sender} drop")];
     let link = cluster.disk_fault();
     let set_disk = |kind: &str, directory: PathBuf| {
@@ -71,6 +76,20 @@ fn inject(harness: &mut Harness<'_>, kind: Grey, node: usize, others: &[usize]) 
         Grey::FullDataDirectory => set_disk("full", cluster.data_dir(node))?,
         Grey::HungCacheDisk => set_disk("hang", cluster.cache_dir(node))?,
     }
+    Ok(())
+}
+
+/// Ends all grey failures.
+///
+/// # Errors
+/// Fails if a packet filter cannot be cleared.
+pub fn heal(cluster: &Cluster<'_>) -> Result<()> {
+    let _ = fs::remove_file(cluster.disk_fault());
+    cluster.running().into_iter().try_for_each(|node| cluster.filter(node, &[]))
+}
+
+fn inject(harness: &mut Harness<'_>, kind: Grey, node: usize, others: &[usize]) -> Result<()> {
+    begin(&harness.cluster, kind, node, others)?;
     let exits = matches!(kind, Grey::FullDataDirectory);
     if exits {
         let exit = harness.cluster.wait_for_exit(node, DURATION).err().map(|error| error.to_string());
@@ -85,7 +104,6 @@ fn inject(harness: &mut Harness<'_>, kind: Grey, node: usize, others: &[usize]) 
         let problems = harness.cluster.admin_get(harness.cluster.address(node), "/v1/problems")?;
         ensure!(problems.contains("nvme-degraded"), "the node has not noticed its disk: {problems}");
     }
-    let _ = fs::remove_file(link);
-    harness.cluster.running().into_iter().try_for_each(|node| harness.cluster.filter(node, &[]))?;
+    heal(&harness.cluster)?;
     if exits { harness.cluster.start_node(node) } else { Ok(()) }
 }

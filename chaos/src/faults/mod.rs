@@ -5,7 +5,7 @@
 //! defined in [`crate::invariants`].
 
 pub mod disks;
-pub(crate) mod grey;
+pub mod grey;
 pub mod machines;
 pub mod network;
 pub mod source;

@@ -62,7 +62,8 @@ pub(super) fn start(
     let start_one = |(number, (role, version)): (u16, (Role, u8))| {
         let (server, local_address, timeout) =
             (cluster.frontend(number), light_address(number), Duration::from_secs(60));
-        let options = ConnectOptions { server, local_address, timeout, max_backoff: Duration::from_secs(3), tls: None };
+        let options =
+            ConnectOptions { server, local_address, user: 0, timeout, max_backoff: Duration::from_secs(3), tls: None };
         let (name, world) = (format!("client {number} (NFSv{version})"), world.clone());
         let task = runtime.spawn({
             let name = name.clone();

@@ -4,7 +4,7 @@
 //! If there is no such client, as when the source stalls, all clients count as affected. Lock contention is not a
 //! stall, because a denial is returned immediately.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Limits, Verdict};
 use crate::record::{Fault, Operation, Record};
@@ -61,21 +61,24 @@ pub fn impact(record: &Record, number: usize) -> Impact {
     let until = next.min(fault.until_us.unwrap_or(fault.from_us).max(fault.from_us) + OBSERVATION_US);
     let affected = affected_clients(record, fault, until);
     let is_after = |op: &&Operation| op.start_us + op.latency_us > fault.from_us && op.start_us < until;
-    let longest = affected.iter().map(|client| {
-        let own = record.operations.iter().filter(|op| op.client == *client).filter(is_after);
+    let mut longest: BTreeMap<u16, u64> = affected.iter().map(|client| (*client, 0)).collect();
+    for op in record.operations.iter().filter(is_after) {
         // An operation that the next fault interrupts counts in full there.
-        let is_hit_again = record.faults.get(number + 1).is_some_and(|next| next.concerned.contains(client));
-        own.map(|op| if is_hit_again { op.latency_us.min(next - op.start_us) } else { op.latency_us })
-            .max()
-            .unwrap_or(0)
-    });
+        let is_hit_again = record.faults.get(number + 1).is_some_and(|next| next.concerned.contains(&op.client));
+        let latency = if is_hit_again { op.latency_us.min(next - op.start_us) } else { op.latency_us };
+        longest.entry(op.client).and_modify(|longest| *longest = latency.max(*longest));
+    }
     let others = |op: &&Operation| !affected.contains(&op.client);
     let from = fault.from_us.saturating_sub(BASELINE_US);
     let is_before = |op: &&Operation| op.start_us >= from && op.start_us + op.latency_us < fault.from_us;
     let latency = |op: &Operation| op.latency_us;
     let before = percentile(record.operations.iter().filter(is_before).filter(others).map(latency).collect());
     let after = percentile(record.operations.iter().filter(is_after).filter(others).map(latency).collect());
-    Impact { affected: affected.len(), stall_us: percentile(longest.collect()), others_us: (before, after) }
+    Impact {
+        affected: affected.len(),
+        stall_us: percentile(longest.into_values().collect()),
+        others_us: (before, after),
+    }
 }
 
 fn affected_clients(record: &Record, fault: &Fault, until: u64) -> BTreeSet<u16> {

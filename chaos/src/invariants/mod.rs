@@ -56,19 +56,27 @@ pub struct Limits {
 
 /// Checks all invariants and returns the verdicts by name.
 pub fn check(record: &Record, limits: &Limits) -> Vec<(&'static str, Verdict)> {
+    let mut verdicts = of_correctness(record, limits.may_reclaim);
+    verdicts.extend([
+        ("one address holder", one_address_holder::check(record.address_overlap)),
+        ("layouts recalled", layouts_recalled::check(record)),
+        ("bounded stalls", bounded_stalls::check(record, limits)),
+        ("source bytes per byte", source_bytes::check(record, limits.source_factor)),
+        ("no growth", no_growth::check(record)),
+    ]);
+    verdicts
+}
+
+/// Checks the invariants that apply to every run, whatever its faults and its load.
+pub fn of_correctness(record: &Record, may_reclaim: bool) -> Vec<(&'static str, Verdict)> {
     vec![
         ("no wrong byte", no_wrong_byte::check(record)),
         ("no acknowledged write lost", no_lost_write::check(record)),
         ("one lock holder", one_lock_holder::check(record)),
-        ("one address holder", one_address_holder::check(record.address_overlap)),
         ("no application error", no_application_error::check(record)),
         ("everybody is answered", liveness::check(record)),
-        ("layouts recalled", layouts_recalled::check(record)),
         ("identities never change", constant_identity::check(record)),
-        ("nothing reclaimed", nothing_reclaimed::check(record, limits.may_reclaim)),
-        ("bounded stalls", bounded_stalls::check(record, limits)),
-        ("source bytes per byte", source_bytes::check(record, limits.source_factor)),
-        ("no growth", no_growth::check(record)),
+        ("nothing reclaimed", nothing_reclaimed::check(record, may_reclaim)),
         ("no unexpected end", no_unexpected_exit::check(record)),
     ]
 }

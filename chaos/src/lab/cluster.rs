@@ -20,7 +20,10 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use forebay_fixtures::process::{Process, Serve as _};
+use forebay_fixtures::{
+    link::Link,
+    process::{Process, Serve as _},
+};
 
 use super::{
     address_monitor::AddressMonitor,
@@ -29,15 +32,18 @@ use super::{
     disk::Disk,
     imds::{self, Imds},
     in_namespace,
-    namespace::{Bridge, Namespace},
+    namespace::{self, Bridge, Namespace},
     net::{BRIDGE, Net},
     run,
     server::forebay_binary,
 };
 
+mod departure;
 mod status;
 
 const NFS_PORT: u16 = 2049;
+/// The source's own port, if it is behind a link.
+const HIDDEN_NFS_PORT: u16 = 2149;
 const PEER_PORT: u16 = 2050;
 const CONTROL_PORT: u16 = 2051;
 const ADMIN_PORT: u16 = 9049;
@@ -49,8 +55,11 @@ const LIGHT_CLIENTS: Ipv4Addr = Ipv4Addr::new(10, 71, 0, 2);
 const LIGHT_NET: &str = "10.73.0.0/16";
 /// Timeout for a process to start serving and for a cluster to form.
 const START_TIMEOUT: Duration = Duration::from_secs(45);
-/// Size of a node's cache disk, slightly above its 256 MiB cache.
-const DISK_BYTES: u64 = 288 << 20;
+/// Each node's `--cache-size`.
+pub const STORE_BYTES: u64 = 256 << 20;
+/// Each node's `--ram-cache`.
+pub const RAM_BYTES: u64 = 64 << 20;
+const DISK_BYTES: u64 = STORE_BYTES + (32 << 20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How clients reach the nodes.
@@ -94,6 +103,10 @@ pub struct Options {
     pub group: Option<auto_scaling::Options>,
     /// Extra instances in the group that run none of the cluster's nodes. See [`super::machine`].
     pub other_instances: usize,
+    /// Puts the source behind a link, see [`Cluster::link`].
+    pub has_link: bool,
+    /// The name of a second export, which has default options. See [`Cluster::second_tree`].
+    pub second_export: Option<&'static str>,
 }
 
 impl Default for Options {
@@ -109,6 +122,8 @@ impl Default for Options {
             binary: None,
             group: None,
             other_instances: 0,
+            has_link: false,
+            second_export: None,
         }
     }
 }
@@ -122,9 +137,15 @@ struct Machine {
     namespace: Namespace,
     /// The cache disk.
     disk: Option<Disk>,
+    /// The process has been told to exit.
+    is_leaving: bool,
 }
 
 impl Machine {
+    fn new(namespace: Namespace) -> Self {
+        Self { child: None, imds: None, namespace, disk: None, is_leaving: false }
+    }
+
     fn signal(&self, signal: libc::c_int) {
         self.child.iter().for_each(|child| child.signal(signal));
     }
@@ -137,6 +158,7 @@ pub struct Cluster<'net> {
     balancer: Option<Balancer>,
     monitor: Option<AddressMonitor>,
     nodes: Vec<Machine>,
+    link: Option<Link>,
     source: Machine,
     group: Option<Group>,
     clients: Namespace,
@@ -152,10 +174,24 @@ impl<'net> Cluster<'net> {
     /// # Errors
     /// Fails if a prerequisite is missing or a process does not serve in time. The error includes the nodes' logs.
     pub fn start(net: &'net Net, options: Options) -> Result<Self> {
+        let mut cluster = Self::without_nodes(net, options)?;
+        for _ in 0..cluster.options.nodes {
+            cluster.add_node()?;
+        }
+        cluster.wait_until_converged()?;
+        Ok(cluster)
+    }
+
+    /// Starts only the source and the balancer. The first [`Options::nodes`] nodes that are added form the cluster.
+    ///
+    /// # Errors
+    /// Fails if a prerequisite is missing or the source does not serve in time.
+    pub fn without_nodes(net: &'net Net, options: Options) -> Result<Self> {
         let nodes_bridge = Bridge { namespace: net.name(), name: NODES_BRIDGE, gateway: NODES_GATEWAY };
         make_bridge(&nodes_bridge)?;
-        let source =
-            Machine { namespace: Namespace::create(nodes_bridge, SOURCE)?, child: None, imds: None, disk: None };
+        let source = Machine::new(Namespace::create(nodes_bridge, SOURCE)?);
+        let start_link = || Link::at((SOURCE, NFS_PORT).into(), &[(SOURCE, HIDDEN_NFS_PORT).into()]);
+        let link = options.has_link.then(|| namespace::within(source.namespace.name(), start_link)).transpose()?;
         let clients_bridge = Bridge { namespace: net.name(), name: BRIDGE, gateway: net.server_address() };
         let clients = Namespace::create(clients_bridge, LIGHT_CLIENTS)?;
         clients.ip(&["route", "add", "local", LIGHT_NET, "dev", "lo"])?;
@@ -174,6 +210,7 @@ impl<'net> Cluster<'net> {
         let dir =
             tempfile::Builder::new().prefix("forebay-fleet-").tempdir().context("creating the cluster's directory")?;
         fs::create_dir(dir.path().join("tree"))?;
+        fs::create_dir(dir.path().join("second-tree"))?;
         fs::write(dir.path().join("token"), "a token for the laboratory\n")?;
         let binary = options.binary.clone().map_or_else(forebay_binary, Ok)?;
         let (group, launched) = (options.group.clone(), options.nodes + options.other_instances);
@@ -186,12 +223,8 @@ impl<'net> Cluster<'net> {
             group.instances()[launched..].iter().try_for_each(|instance| group.detach(net, &instance.id))?;
         }
         let mut cluster =
-            Self { balancer, monitor, nodes: Vec::new(), source, group, clients, dir, options, binary, net };
+            Self { balancer, monitor, nodes: Vec::new(), link, source, group, clients, dir, options, binary, net };
         cluster.start_source()?;
-        for _ in 0..cluster.options.nodes {
-            cluster.add_node()?;
-        }
-        cluster.wait_until_converged()?;
         Ok(cluster)
     }
 
@@ -228,6 +261,19 @@ impl<'net> Cluster<'net> {
     /// The directory that the source exports as `/data`.
     pub fn tree(&self) -> PathBuf {
         self.dir.path().join("tree")
+    }
+
+    /// The directory of [`Options::second_export`].
+    pub fn second_tree(&self) -> PathBuf {
+        self.dir.path().join("second-tree")
+    }
+
+    /// The link between the nodes and the source.
+    ///
+    /// # Errors
+    /// Fails unless [`Options::has_link`] is set.
+    pub fn link(&self) -> Result<&Link> {
+        self.link.as_ref().context("this cluster has no link")
     }
 
     /// Number of nodes, including stopped ones.
@@ -281,7 +327,7 @@ impl<'net> Cluster<'net> {
             namespace.ip(&["addr", "add", &format!("fd72::{}/64", 11 + node), "dev", "eth0", "nodad"])?;
         }
         self.monitor.iter().for_each(|monitor| monitor.add_machine(namespace.name()));
-        self.nodes.push(Machine { namespace, child: None, imds: Some(imds), disk });
+        self.nodes.push(Machine { imds: Some(imds), disk, ..Machine::new(namespace) });
         self.start_node(node)?;
         self.balancer.iter().for_each(|balancer| balancer.register(node_address(node)));
         Ok(node)
@@ -305,11 +351,12 @@ impl<'net> Cluster<'net> {
         }
         command.arg("--data-dir").arg(self.data_dir(node)).arg("--cache").arg(self.cache_dir(node));
         command
-            .args(["--cache-size=256MiB", "--ram-cache=64MiB", "--cluster=chaos"])
+            .args([&format!("--cache-size={STORE_BYTES}"), &format!("--ram-cache={RAM_BYTES}"), "--cluster=chaos"])
             .env("DISK_FAULT", self.disk_fault());
         command.arg("--token-file").arg(self.dir.path().join("token"));
         command.arg(format!("--lease-seconds={}", self.options.lease_seconds));
         command.arg(format!("--export=/data=nfs://{SOURCE}:{NFS_PORT}/data,no_root_squash,delegations=on"));
+        command.args(self.options.second_export.map(|name| format!("--export={name}=nfs://{SOURCE}:{NFS_PORT}{name}")));
         command.arg(format!("--imds={}", imds::ENDPOINT)).args(&self.options.node_options);
         command.args(self.options.frontend.pool().iter().map(|address| format!("--floating-addresses={address}")));
         if self.options.clocks {
@@ -322,7 +369,10 @@ impl<'net> Cluster<'net> {
     /// Adds a node's listen addresses, seeds and bootstrap options.
     fn add_cluster_arguments(&self, node: usize, command: &mut Command) {
         let address = node_address(node);
-        let seeds: Vec<_> = (0..self.options.nodes).map(|seed| (node_address(seed), CONTROL_PORT).into()).collect();
+        // The first nodes may all have been replaced.
+        let seeds = Some(self.running()).filter(|running| node >= self.options.nodes && !running.is_empty());
+        let seeds = seeds.unwrap_or_else(|| (0..self.options.nodes).collect());
+        let seeds: Vec<_> = seeds.into_iter().map(|seed| (node_address(seed), CONTROL_PORT).into()).collect();
         command.args(self.monitor.is_none().then(|| format!("--listen={address}:{NFS_PORT}")));
         command.arg(format!("--admin={address}:{ADMIN_PORT}"));
         let expect = Some(self.options.nodes).filter(|nodes| node < *nodes);
@@ -386,7 +436,7 @@ impl<'net> Cluster<'net> {
         Ok(())
     }
 
-    pub(crate) fn data_dir(&self, node: usize) -> PathBuf {
+    pub fn data_dir(&self, node: usize) -> PathBuf {
         self.dir.path().join(format!("node-{node}/data"))
     }
 
@@ -439,9 +489,13 @@ impl<'net> Cluster<'net> {
     /// Fails if the source does not serve in time.
     pub fn start_source(&mut self) -> Result<()> {
         let mut command = in_namespace(self.source.namespace.name(), &self.binary);
-        command.serve(&self.dir.path().join("source"), (SOURCE, NFS_PORT).into(), (SOURCE, ADMIN_PORT).into());
+        let port = if self.link.is_some() { HIDDEN_NFS_PORT } else { NFS_PORT };
+        command.serve(&self.dir.path().join("source"), (SOURCE, port).into(), (SOURCE, ADMIN_PORT).into());
         let tree = self.tree();
         command.arg(format!("--export=/data=file://{},no_root_squash,backup=visible", tree.display()));
+        let second_tree = self.second_tree();
+        command
+            .args(self.options.second_export.map(|name| format!("--export={name}=file://{}", second_tree.display())));
         command.args(["--lease-seconds=10", "--grace-seconds=5"]);
         self.source.child = Some(self.spawn(command, "source")?);
         self.wait_until("the source serves", |cluster| cluster.admin_get(SOURCE, "/healthz").is_ok())

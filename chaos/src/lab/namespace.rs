@@ -91,6 +91,12 @@ pub(super) fn nft(namespace: &str, script: &str) -> Result<()> {
         .map(drop)
 }
 
+/// Opens sockets in a network namespace. `open` runs on a temporary thread, because [`enter`] is permanent.
+pub(super) fn within<T: Send>(name: &str, open: impl FnOnce() -> std::io::Result<T> + Send) -> Result<T> {
+    let run = || enter(name).and_then(|()| Ok(open()?));
+    std::thread::scope(|scope| scope.spawn(run).join().expect("opening a socket does not panic"))
+}
+
 /// Moves the calling thread into a network namespace permanently. This affects sockets opened from now on.
 ///
 /// # Errors

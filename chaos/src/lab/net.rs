@@ -14,7 +14,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use forebay_fixtures::link::Link;
 
-use super::{namespace::enter, next_id, require, run};
+use super::{namespace::within, next_id, require, run};
 
 /// The bridge's name inside the namespace.
 pub const BRIDGE: &str = "lab0";
@@ -65,11 +65,7 @@ impl Net {
     /// # Errors
     /// Fails if it cannot listen in this network.
     pub fn link_to(&self, server: SocketAddr) -> Result<Link> {
-        let start = || {
-            super::namespace::enter(self.name())?;
-            Ok(Link::at((self.server_address(), 0).into(), &[server])?)
-        };
-        std::thread::scope(|scope| scope.spawn(start).join().expect("starting a link does not panic"))
+        within(&self.name, || Link::at((self.server_address(), 0).into(), &[server]))
     }
 
     /// Extra addresses of the namespace, for servers that clients must distinguish.
@@ -124,20 +120,11 @@ impl Net {
     /// # Errors
     /// Fails if the namespace cannot be entered or the connection attempt times out.
     pub fn connect(&self, to: SocketAddr, timeout: Duration) -> Result<TcpStream> {
-        // Use a temporary thread, because setns moves the calling thread permanently.
-        std::thread::scope(|scope| {
-            scope
-                .spawn(|| {
-                    enter(&self.name)?;
-                    let stream =
-                        TcpStream::connect_timeout(&to, timeout).with_context(|| format!("connecting to {to}"))?;
-                    stream.set_read_timeout(Some(timeout))?;
-                    stream.set_write_timeout(Some(timeout))?;
-                    Ok(stream)
-                })
-                .join()
-                .expect("the connecting thread returns its errors")
-        })
+        let stream = within(&self.name, || TcpStream::connect_timeout(&to, timeout));
+        let stream = stream.with_context(|| format!("connecting to {to}"))?;
+        stream.set_read_timeout(Some(timeout))?;
+        stream.set_write_timeout(Some(timeout))?;
+        Ok(stream)
     }
 }
 

@@ -18,7 +18,6 @@ use crate::{
         disk,
         net::Net,
     },
-    random::Random,
     record::Recorder,
     report::Report,
     workload::{
@@ -71,17 +70,8 @@ pub fn run(plan: &Plan, logs: Option<&Path>) -> Result<Report> {
     let kernel_files = pool_options.changing..pool_options.files;
     let pool = ClientPool::start(&cluster, pool_options, plan.seed, recorder.clone())?;
     let kernels = KernelClients::boot(&cluster, plan, kernel_files, files.path())?;
-    let mut harness = Harness {
-        cluster,
-        pool,
-        kernels,
-        random: Random::new(plan.seed, u64::MAX),
-        recorder,
-        deadline: Instant::now() + WARM_UP + Duration::from_secs(plan.seconds),
-        clients: plan.clients,
-        ring: None,
-        source_read: (0, 0),
-    };
+    let mut harness = Harness::new(cluster, pool, kernels, recorder, plan);
+    harness.deadline += WARM_UP;
     let result = inject_faults(&mut harness, scenario);
     let report = finish(harness, plan, scenario, logs)?;
     // Attach the report to the error, since it is often more informative.
@@ -103,22 +93,10 @@ fn inject_faults(harness: &mut Harness<'_>, scenario: &Scenario) -> Result<()> {
     }
 }
 
-fn finish(mut harness: Harness<'_>, plan: &Plan, scenario: &Scenario, logs: Option<&Path>) -> Result<Report> {
-    harness.take_samples();
+fn finish(harness: Harness<'_>, plan: &Plan, scenario: &Scenario, logs: Option<&Path>) -> Result<Report> {
     let seconds = harness.recorder.now_us() as f64 / 1e6;
-    let unique = harness.pool.corpus.bytes();
-    let read = harness.source_read.0 + harness.source_read.1;
-    let tree = harness.cluster.tree();
-    // Stop the light clients first, because the kernel clients' final verification takes a while.
-    harness.pool.shutdown(&tree);
-    harness.kernels.finish(&harness.recorder, &tree);
-    if let Some(logs) = logs {
-        harness.cluster.save_logs(logs)?;
-    }
-    let mut record = harness.recorder.take();
-    record.source_bytes = Some((read, unique + record.jobs.1));
+    let record = harness.finish(logs)?;
     let may_reclaim = plan.node_options.iter().any(|option| option == "--failover=reclaim");
-    record.address_overlap = harness.cluster.addresses().ok().map(|monitor| monitor.longest_overlap());
     let limits = if plan.floating { scenario.floating_limits() } else { scenario.limits };
     // A debug build completes too few calls for a percentile: the few that wait for a failed file owner would decide it.
     let max_slowdown = limits.max_slowdown.filter(|_| !cfg!(debug_assertions));

@@ -201,17 +201,30 @@ impl Client {
 
     /// Opens a file for reading and accepts a read delegation.
     pub async fn open_delegated(&self, path: &str) -> Result<Arc<Open>, Status> {
-        self.open_with(path, open::ACCESS_READ, false, None).await
+        self.open_with(None, path, open::ACCESS_READ, false, None).await
     }
 
     /// Opens a file without a delegation. If `create`, creates it when it does not exist.
     pub async fn open(&self, path: &str, access: u32, create: bool) -> Result<Arc<Open>, Status> {
-        self.open_with(path, access | open::WANT_NO_DELEG, create, None).await
+        self.open_with(None, path, access | open::WANT_NO_DELEG, create, None).await
+    }
+
+    /// Like [`Client::open`], for a name in a known directory.
+    pub async fn open_in(
+        &self,
+        directory: &FileHandle,
+        name: &str,
+        access: u32,
+        create: bool,
+    ) -> Result<Arc<Open>, Status> {
+        self.open_with(Some(directory), name, access | open::WANT_NO_DELEG, create, None).await
     }
 
     /// Creates, writes and closes a file, buffering the data if a delegation is granted. Returns whether it succeeded.
     pub async fn write_delegated(&self, path: &str, data: Bytes) -> bool {
-        let Ok(open) = self.open_with(path, open::ACCESS_BOTH, true, Some(data.clone())).await else { return false };
+        let Ok(open) = self.open_with(None, path, open::ACCESS_BOTH, true, Some(data.clone())).await else {
+            return false;
+        };
         let succeeded = self.transport.callbacks.is_dirty(&open.handle) || {
             let write =
                 || vec![ops::putfh(&open.handle), ops::write(open.stateid(), 0, data.clone(), StableHow::FileSync)];
@@ -228,6 +241,7 @@ impl Client {
 
     async fn open_with(
         &self,
+        parent: Option<&FileHandle>,
         path: &str,
         access: u32,
         create: bool,
@@ -238,7 +252,10 @@ impl Client {
         let response = self
             .call(Kind::Open, None, || {
                 let open = if create { ops::create(&owner, name, access) } else { ops::open(&owner, name, access) };
-                ops::at_path(directory, [open, ops::getfh()])
+                match parent {
+                    Some(parent) => vec![ops::putfh(parent), open, ops::getfh()],
+                    None => ops::at_path(directory, [open, ops::getfh()]),
+                }
             })
             .await;
         let (mut stateid, mut delegation) = (None, None);

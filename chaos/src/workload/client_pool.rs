@@ -54,6 +54,18 @@ const WRITERS: u16 = 2;
 /// One client in this many ignores layout recalls.
 const IGNORE_RECALLS_EVERY: u16 = 20;
 
+/// How the light client of this number connects: as root, and without TLS.
+pub fn connect_options(cluster: &Cluster<'_>, number: u16, lease: Duration) -> ConnectOptions {
+    ConnectOptions {
+        server: cluster.frontend(number),
+        local_address: light_address(number),
+        user: 0,
+        timeout: Duration::from_secs(60),
+        max_backoff: lease / 2,
+        tls: None,
+    }
+}
+
 impl ClientPool {
     /// Creates the corpus and starts the clients, staggered over one second.
     ///
@@ -78,13 +90,8 @@ impl ClientPool {
     }
 
     fn spawn_client(&mut self, cluster: &Cluster<'_>, options: &Options, number: u16, seed: u64) {
-        let connect_options = ConnectOptions {
-            server: cluster.frontend(number),
-            local_address: light_address(number),
-            timeout: Duration::from_secs(60),
-            max_backoff: options.lease / 2,
-            tls: options.tls.clone(),
-        };
+        let connect_options =
+            ConnectOptions { tls: options.tls.clone(), ..connect_options(cluster, number, options.lease) };
         let (lease, clients) = (options.lease, options.clients);
         let (recorder, corpus, pause) = (self.recorder.clone(), self.corpus.clone(), options.pause);
         let (log, closed_files) = (Arc::new(Log::new(number)), self.closed_files.clone());
@@ -117,6 +124,11 @@ impl ClientPool {
                 _ => corpus.rewrite(client, random, (number.into(), WRITERS.into()), pause * 4).await,
             }
         };
+        self.spawn(work);
+    }
+
+    /// Runs a further workload in the clients' namespace, until the pool is shut down.
+    pub fn spawn(&mut self, work: impl Future<Output = ()> + Send + 'static) {
         self.tasks.spawn_on(work, self.runtime.handle());
     }
 

@@ -274,7 +274,7 @@ fn name(file: u32) -> String {
 }
 
 /// Returns `pause` with ±50% jitter.
-pub(super) fn jitter(random: &mut Random, pause: Duration) -> Duration {
+pub fn jitter(random: &mut Random, pause: Duration) -> Duration {
     pause / 2 + pause.mul_f64(random.below(1000) as f64 / 1000.0)
 }
 

@@ -14,7 +14,7 @@ pub mod encryption;
 pub mod kernels;
 pub mod locks;
 pub mod names;
-pub(crate) mod ops;
+pub mod ops;
 pub(crate) mod pnfs;
 pub(crate) mod session;
 pub(crate) mod transport;

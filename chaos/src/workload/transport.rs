@@ -38,6 +38,8 @@ pub struct ConnectOptions {
     pub server: SocketAddr,
     /// The client's own address.
     pub local_address: Ipv4Addr,
+    /// The uid and gid of its calls.
+    pub user: u32,
     /// Reply timeout after which the connection is dropped, like `timeo`.
     pub timeout: Duration,
     /// Maximum reconnect delay, normally half the lease.
@@ -83,7 +85,7 @@ pub(crate) struct Transport {
 impl Transport {
     pub fn new(options: ConnectOptions, client: u16, recorder: Arc<Recorder>, callbacks: Arc<Callbacks>) -> Self {
         let machine_name = Opaque::new("light").expect("five bytes");
-        let user = AuthSys { stamp: 0, machine_name, uid: 0, gid: 0, groups: List::default() };
+        let user = AuthSys { stamp: 0, machine_name, uid: options.user, gid: options.user, groups: List::default() };
         let credential = Credential::Sys(user);
         let (got_reply, xid) = (AtomicBool::new(false), AtomicU32::new(1));
         Self { options, client, recorder, credential, state: Mutex::default(), got_reply, xid, callbacks }

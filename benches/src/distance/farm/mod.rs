@@ -1,6 +1,6 @@
 //! A farm: real jobs, recorded from a kernel client and replayed by hundreds of clients at once.
 
-mod recording;
+pub(crate) mod recording;
 mod replay;
 mod report;
 
@@ -17,7 +17,7 @@ use super::{
     route::{Lab, Pass, Route},
 };
 use crate::{
-    process::peak_resident_bytes,
+    process::{peak_resident_bytes, raise_descriptor_limit},
     report::{Machine, progress},
     servers::{CacheSetup, ClusterSetup, Server},
     traffic::Traffic,
@@ -91,11 +91,7 @@ pub fn run(options: &Options) -> Result<()> {
     anyhow::ensure!(!options.through.contains(&Route::Knfsd), "recordings use NFSv4, and knfsd's clients use NFSv3");
     Machine::now().warnings().iter().for_each(|warning| eprintln!("{warning}"));
     // Each direct client takes three descriptors here.
-    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
-    rustix::process::setrlimit(
-        rustix::process::Resource::Nofile,
-        rustix::process::Rlimit { current: limit.maximum, ..limit },
-    )?;
+    raise_descriptor_limit()?;
     let lab = Lab::enter(&jobs::tree()?)?;
     let needed = if options.start.contains(&Start::Mixed) { options.jobs.len() } else { 1 };
     let recordings =

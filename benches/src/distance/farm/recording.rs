@@ -2,6 +2,7 @@
 
 use std::{
     collections::HashMap,
+    path::PathBuf,
     sync::{Arc, Mutex, PoisonError},
 };
 
@@ -26,9 +27,9 @@ use crate::{
 /// A COMPOUND without its SEQUENCE, and its results. One step stands for all READDIRs of a listing, because servers end
 /// their pages at different entries.
 #[derive(Debug)]
-pub(super) struct Step {
-    pub(super) ops: Vec<Op>,
-    pub(super) results: Vec<OpReply>,
+pub(crate) struct Step {
+    pub(crate) ops: Vec<Op>,
+    pub(crate) results: Vec<OpReply>,
 }
 
 #[derive(Debug)]
@@ -59,6 +60,16 @@ impl Recording {
         progress(&format!("recorded {}: {} calls", job.title(), steps.len()));
         Ok(Self { mount, job: steps })
     }
+}
+
+/// Records `import numpy`. Returns the directory that the first step looks up, and the steps.
+pub(crate) fn numpy() -> Result<(PathBuf, Vec<Step>)> {
+    let tree = jobs::tree()?;
+    // The lab keeps its thread in a namespace.
+    let record = || Recording::of(&Lab::enter(&tree)?, Job::Numpy);
+    let recording =
+        std::thread::scope(|scope| scope.spawn(record).join()).ok().context("the recorder has panicked")??;
+    Ok((tree.join("job=import"), recording.job))
 }
 
 /// The calls that work on files, in their order. Replaying clients manage their own sessions.

@@ -4,6 +4,7 @@ use std::{
     fs,
     net::{Ipv4Addr, SocketAddr},
     path::Path,
+    process::Command,
     time::Instant,
 };
 
@@ -14,13 +15,16 @@ use forebay_node::admin::{Status, cluster::Members};
 use super::{ADMIN_PORT, Cluster, POLL_INTERVAL, START_TIMEOUT};
 
 impl Cluster<'_> {
-    /// Reaps the nodes that exited unexpectedly, and describes each with its last log lines.
+    /// Reaps the nodes that have exited, and describes each unexpected exit with its last log lines.
     pub fn reap_exited(&mut self) -> Vec<String> {
         let mut exits = Vec::new();
         for node in 0..self.nodes.len() {
             let exit = self.nodes[node].child.as_mut().and_then(Process::exit_status);
             if let Some(status) = exit {
                 self.nodes[node].child = None;
+                if self.nodes[node].is_leaving && status.success() {
+                    continue;
+                }
                 let log = self.log(node);
                 let tail: Vec<&str> = log.lines().rev().take(5).collect();
                 exits.push(format!("node {node} exited with {status}: {}", tail.join(" | ")));
@@ -82,8 +86,13 @@ impl Cluster<'_> {
     /// # Errors
     /// Fails if the command does.
     pub fn command(&self, node: usize, arguments: &[&str]) -> Result<String> {
-        let admin = format!("--admin={}:{ADMIN_PORT}", self.address(node));
-        crate::lab::run(crate::lab::in_namespace(self.net.name(), &self.binary).args(arguments).arg(admin))
+        crate::lab::run(&mut self.admin_command(node, arguments))
+    }
+
+    pub(super) fn admin_command(&self, node: usize, arguments: &[&str]) -> Command {
+        let mut command = crate::lab::in_namespace(self.net.name(), &self.binary);
+        command.args(arguments).arg(format!("--admin={}:{ADMIN_PORT}", self.address(node)));
+        command
     }
 
     /// Polls until `condition` returns true.

@@ -1,0 +1,221 @@
+//! The day's events: the fleet scales, is reclaimed, half fails and is replaced, and releases are published.
+
+use std::{path::Path, sync::Arc, time::Duration};
+
+use anyhow::{Result, ensure};
+use fastrand::Rng;
+use forebay_chaos::{
+    faults::grey,
+    harness::Harness,
+    lab::cluster::{Cluster, STORE_BYTES},
+};
+
+use super::{jobs::Farm, monitor::Monitor};
+use crate::report::progress;
+
+const SMALL_FLEET: usize = 3;
+const LARGE_FLEET: usize = 8;
+/// Twice the stores of the day's mean fleet.
+pub(super) const WORKING_SET_BYTES: u64 = (SMALL_FLEET + LARGE_FLEET) as u64 * STORE_BYTES;
+pub(super) const DAY: Duration = Duration::from_secs(30 * 60);
+const RELEASES_PER_DAY: u32 = 6;
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
+const SPOT_NOTICE: Duration = Duration::from_secs(120);
+/// The time that a replacement needs to boot.
+const BOOT: Duration = Duration::from_secs(20);
+/// After the day, a node joins or leaves at this interval.
+const CHURN_INTERVAL: Duration = Duration::from_secs(150);
+
+/// The longest stall that each kind of event may cause, in seconds. The scenarios of the harness have the same limits.
+const DRAIN_STALL: f64 = 1.0;
+const CRASH_STALL: f64 = 6.0;
+const GREY_STALL: f64 = 17.0;
+
+type Step<'net> = fn(&mut Day<'net>) -> Result<()>;
+
+/// Describes the fault of the same index in the record.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Event {
+    pub(super) label: &'static str,
+    pub(super) stall_limit: f64,
+}
+
+#[derive(Debug)]
+pub(super) struct Day<'net> {
+    pub(super) harness: Harness<'net>,
+    pub(super) monitor: Monitor,
+    pub(super) events: Vec<Event>,
+    farm: Arc<Farm>,
+    release_interval: Duration,
+    releases: u32,
+}
+
+/// Starts the first nodes.
+pub(super) fn launch(cluster: &mut Cluster<'_>) -> Result<()> {
+    (0..SMALL_FLEET).try_for_each(|_| cluster.add_node().map(drop))?;
+    cluster.wait_until_converged()
+}
+
+impl<'net> Day<'net> {
+    pub(super) fn new(harness: Harness<'net>, farm: Arc<Farm>, out: &Path) -> Self {
+        Self { harness, monitor: Monitor::new(out), events: Vec::new(), farm, release_interval: DAY, releases: 1 }
+    }
+
+    pub(super) fn run(&mut self, duration: Duration) -> Result<()> {
+        let day = duration.min(DAY);
+        self.release_interval = day / RELEASES_PER_DAY;
+        let steps: [(f64, Step<'net>); 6] = [
+            (0.15, Self::grow),
+            (0.29, Self::interrupt),
+            (0.42, Self::reclaim),
+            (0.55, Self::half_fail),
+            (0.63, Self::shrink),
+            (0.78, Self::replace_all),
+        ];
+        for (start, step) in steps {
+            self.wait_until(day.mul_f64(start))?;
+            self.harness.cluster.wait_until_converged()?;
+            step(self)?;
+        }
+        self.wait_until(day)?;
+        while self.now() + 2 * CHURN_INTERVAL < duration {
+            let node = self.event("grow to 4", DRAIN_STALL, &[], |day| day.add(1))?;
+            self.wait(CHURN_INTERVAL)?;
+            self.event("shrink to 3", DRAIN_STALL, &node, |day| day.drain(&node))?;
+            self.wait(CHURN_INTERVAL)?;
+        }
+        self.wait_until(duration)?;
+        self.harness.wait_for_recovery()?;
+        self.monitor.sample(&self.harness);
+        Ok(())
+    }
+
+    fn grow(&mut self) -> Result<()> {
+        self.event("grow to 8", DRAIN_STALL, &[], |day| day.add(LARGE_FLEET - SMALL_FLEET).map(drop))
+    }
+
+    fn interrupt(&mut self) -> Result<()> {
+        let nodes = self.choose(3);
+        self.event("Spot wave with notice", DRAIN_STALL, &nodes, |day| {
+            nodes.iter().for_each(|node| day.harness.cluster.begin_interruption(*node, SPOT_NOTICE));
+            day.await_exits(&nodes)?;
+            day.wait(BOOT)?;
+            day.add(nodes.len()).map(drop)
+        })
+    }
+
+    /// Two is the most that five voters tolerate.
+    fn reclaim(&mut self) -> Result<()> {
+        let nodes = self.choose(2);
+        self.event("Spot wave without notice", CRASH_STALL, &nodes, |day| {
+            nodes.iter().try_for_each(|node| day.harness.cluster.terminate(*node))?;
+            day.wait(BOOT)?;
+            day.add(nodes.len()).map(drop)
+        })
+    }
+
+    fn half_fail(&mut self) -> Result<()> {
+        let (nodes, kind) = (self.choose(LARGE_FLEET), *self.harness.random.pick(&grey::OF_NETWORK));
+        self.event("grey failure", GREY_STALL, &nodes[..1], |day| {
+            day.harness.annotate_fault(day.events.len() - 1, &format!("{kind:?}"));
+            day.farm.allow_stale_until(u64::MAX);
+            grey::begin(&day.harness.cluster, kind, nodes[0], &nodes[1..])?;
+            day.wait(grey::DURATION)?;
+            grey::heal(&day.harness.cluster)?;
+            day.harness.cluster.wait_until_converged()?;
+            day.farm.allow_stale_until(day.harness.recorder.now_us());
+            Ok(())
+        })
+    }
+
+    fn shrink(&mut self) -> Result<()> {
+        let nodes = self.choose(LARGE_FLEET - SMALL_FLEET);
+        self.event("shrink to 3", DRAIN_STALL, &nodes, |day| day.drain(&nodes))
+    }
+
+    /// Launches each new node before an old one drains, as an instance refresh does.
+    fn replace_all(&mut self) -> Result<()> {
+        let old = self.harness.cluster.running();
+        self.event("rolling replacement", DRAIN_STALL, &old, |day| {
+            old.iter().try_for_each(|node| {
+                day.add(1)?;
+                day.wait(BOOT)?;
+                day.drain(&[*node])
+            })
+        })
+    }
+
+    /// Records an event around `work`. Its stalls count for all clients, because each reads from all nodes.
+    fn event<T>(
+        &mut self,
+        label: &'static str,
+        stall_limit: f64,
+        nodes: &[usize],
+        work: impl FnOnce(&mut Self) -> Result<T>,
+    ) -> Result<T> {
+        self.monitor.sample(&self.harness);
+        let fault = self.harness.begin_fault(label, nodes);
+        self.events.push(Event { label, stall_limit });
+        let result = work(self);
+        self.harness.end_fault(fault);
+        result
+    }
+
+    /// Random running nodes.
+    fn choose(&mut self, count: usize) -> Vec<usize> {
+        let mut nodes = self.harness.cluster.running();
+        Rng::with_seed(self.harness.random.below(u64::MAX)).shuffle(&mut nodes);
+        nodes.truncate(count);
+        nodes
+    }
+
+    fn add(&mut self, count: usize) -> Result<Vec<usize>> {
+        let nodes = (0..count).map(|_| self.harness.cluster.add_node()).collect::<Result<_>>()?;
+        self.harness.cluster.wait_until_converged()?;
+        Ok(nodes)
+    }
+
+    fn drain(&mut self, nodes: &[usize]) -> Result<()> {
+        nodes.iter().for_each(|node| self.harness.cluster.begin_drain(*node));
+        self.await_exits(nodes)
+    }
+
+    /// Terminates the machine of each node once that has exited.
+    fn await_exits(&mut self, nodes: &[usize]) -> Result<()> {
+        let (deadline, mut left) = (self.now() + SPOT_NOTICE, nodes.to_vec());
+        while !left.is_empty() {
+            ensure!(self.now() < deadline, "the nodes {left:?} have not exited within {SPOT_NOTICE:?}");
+            self.wait(Duration::from_secs(1))?;
+            let running = self.harness.cluster.running();
+            let mut exited = left.extract_if(.., |node| !running.contains(node));
+            exited.try_for_each(|node| self.harness.cluster.terminate(node))?;
+        }
+        Ok(())
+    }
+
+    fn now(&self) -> Duration {
+        Duration::from_micros(self.harness.recorder.now_us())
+    }
+
+    fn wait(&mut self, time: Duration) -> Result<()> {
+        self.wait_until(self.now() + time)
+    }
+
+    /// Meanwhile takes samples, and publishes the releases that are due.
+    fn wait_until(&mut self, time: Duration) -> Result<()> {
+        while self.now() < time {
+            self.harness.sleep(time.saturating_sub(self.now()).min(SAMPLE_INTERVAL / 2))?;
+            let sampled = self.monitor.samples.last().map_or(0, |sample| sample.placement.until_us);
+            if self.now() >= Duration::from_micros(sampled) + SAMPLE_INTERVAL {
+                self.monitor.sample(&self.harness);
+            }
+            if self.now() >= self.release_interval * self.releases - self.release_interval / 4 {
+                progress(&format!("publishing release {}", self.releases));
+                self.farm.files.publish(&mut Rng::with_seed(self.releases.into()), &self.harness.recorder)?;
+                self.farm.files.remove_releases_before(self.farm.oldest_release(self.harness.recorder.now_us()))?;
+                self.releases += 1;
+            }
+        }
+        Ok(())
+    }
+}

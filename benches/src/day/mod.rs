@@ -1,0 +1,114 @@
+//! A day of a farm: the whole product under one load, while the fleet scales, is reclaimed and half fails.
+//!
+//! The chaos harness provides the cluster, the kernel clients and the light clients that check consistency. The farm's
+//! own clients work in a second export, which has default options.
+
+mod files;
+mod fleet;
+mod import;
+mod jobs;
+mod models;
+mod monitor;
+mod page;
+mod report;
+
+use std::{path::PathBuf, sync::Arc, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use forebay_chaos::{
+    harness::Harness,
+    lab::{
+        cluster::{self, Cluster},
+        net::Net,
+    },
+    plan::Plan,
+    record::Recorder,
+    workload::{
+        ConnectOptions,
+        client::Client,
+        client_pool::{self, ClientPool, connect_options},
+        kernels::KernelClients,
+    },
+};
+
+use self::{files::Files, fleet::Day, import::Import, jobs::Farm};
+use crate::{distance::farm::recording, report::progress};
+
+const EXPORT: &str = "/farm";
+const CLIENTS: u16 = 300;
+const USERS: u16 = 50;
+const FIRST_USER: u32 = 1_000;
+/// Light clients that run the harness's workloads. They are numbered first.
+const CHECKERS: u16 = 20;
+const KERNELS: u16 = 3;
+const LEASE: Duration = Duration::from_secs(60);
+const ROUND_TRIP: Duration = Duration::from_millis(20);
+/// Bytes per second of the link to the source, in each direction.
+const LINK_RATE: u64 = 12_500_000;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    /// Seed of the clients' choices, of the nodes that fail, and of the kind of grey failure
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Duration. After the first 30 minutes, a fourth node comes and goes, and growth of the others is checked
+    #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(5..=1440))]
+    minutes: u64,
+    /// The forebay binary of the nodes [default: the one from this build]
+    #[arg(long, value_name = "PATH")]
+    binary: Option<PathBuf>,
+    /// Directory for the report, and for the nodes' logs and last metrics
+    #[arg(long, value_name = "DIR", default_value = "bench-results/farm-day")]
+    out: PathBuf,
+}
+
+/// Runs the day and writes its report.
+///
+/// # Errors
+/// The lab cannot be set up, the cluster does not converge, or a target is missed.
+pub(crate) fn run(options: &Options) -> Result<()> {
+    let binary = options.binary.as_ref().map(std::fs::canonicalize).transpose().context("--binary")?;
+    std::fs::create_dir_all(&options.out).with_context(|| format!("creating {}", options.out.display()))?;
+    crate::process::raise_descriptor_limit()?;
+    let (packages, steps) = recording::numpy()?;
+    let import = Import::new(&packages, &steps)?;
+    let net = Net::create()?;
+    let lease_seconds = LEASE.as_secs() as u32;
+    let setup = cluster::Options { lease_seconds, has_link: true, second_export: Some(EXPORT), ..Default::default() };
+    let mut cluster = Cluster::without_nodes(&net, setup)?;
+    binary.into_iter().for_each(|binary| cluster.set_binary(binary));
+    cluster.link()?.shape(|calls, replies| {
+        (calls.bytes_per_s, replies.bytes_per_s, replies.delay) = (LINK_RATE, LINK_RATE, ROUND_TRIP);
+    });
+    progress("making the farm's files");
+    let files = Files::create(cluster.second_tree(), packages, fleet::WORKING_SET_BYTES, options.seed)?;
+
+    let recorder = Arc::new(Recorder::default());
+    let farm = Arc::new(Farm::new(files, import, options.seed));
+    let pause = Duration::from_millis(500);
+    let checkers = client_pool::Options { clients: CHECKERS, pause, files: 60, changing: 6, lease: LEASE, tls: None };
+    let kernel_files = checkers.changing..checkers.files;
+    let mut pool = ClientPool::start(&cluster, checkers, options.seed, recorder.clone())?;
+    for number in CHECKERS..CHECKERS + CLIENTS {
+        let user = FIRST_USER + u32::from(number % USERS);
+        let connect = ConnectOptions { user, ..connect_options(&cluster, number, LEASE) };
+        let (farm, recorder) = (farm.clone(), recorder.clone());
+        pool.spawn(async move { farm.work(Client::mount(number, connect, LEASE, recorder).await).await });
+    }
+    progress("the clients are waiting for the first nodes");
+    fleet::launch(&mut cluster)?;
+    let (seconds, clients) = (options.minutes * 60, CHECKERS + CLIENTS);
+    let plan = Plan { seconds, clients, kernels: KERNELS, patience: 1.0, ..Plan::short("farm-day", options.seed) };
+    let kernels = KernelClients::boot(&cluster, &plan, kernel_files, &options.out)?;
+    let mut day = Day::new(Harness::new(cluster, pool, kernels, recorder, &plan), farm.clone(), &options.out);
+    let result = day.run(Duration::from_secs(seconds));
+    let Day { harness, monitor, events, .. } = day;
+    let (seconds, reads) = (harness.recorder.now_us() as f64 / 1e6, farm.take_reads());
+    let record = harness.finish(Some(&options.out))?;
+    let run = report::Run { plan, seconds, record, samples: monitor.samples, events, reads };
+    let has_passed = run.publish(result.as_ref().err(), &options.out)?;
+    println!("\nThe report is {}", options.out.join(page::FILE).display());
+    result?;
+    ensure!(has_passed, "a target was missed");
+    Ok(())
+}
