@@ -27,7 +27,7 @@ const REPLACED_ONE_IN: usize = 50;
 pub(super) struct File {
     pub(super) path: String,
     pub(super) size: u64,
-    /// When each version after the first was in place. `u64::MAX` while that is under way.
+    /// When each version after the first was in place. `u64::MAX` while that is in progress.
     published_us: Mutex<Vec<u64>>,
 }
 
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_begin_with_the_one_in_place_and_include_one_under_way() {
+    fn versions_begin_with_the_one_in_place_and_include_one_in_progress() {
         let file = File::new("a".into(), 1);
         file.published_us().extend([10, 20, u64::MAX]);
         assert_eq!([9, 10, 25].map(|since_us| file.versions(since_us)), [0..=3, 1..=3, 2..=3]);
