@@ -37,7 +37,8 @@ locals {
     for export in terraform_data.first_exports.input : join("\n", concat(["", "[[export]]"], [for key, value in export : "${key} = ${jsonencode(value)}"]))
   ], [""]))
 
-  # The systemd environment of the node and of the units that run before it.
+  # The systemd environment of the node and of the units that run before it. Unlike a key, a variable is ignored by the
+  # releases that do not know it.
   environment = join("\n", concat([
     "AWS_REGION=${data.aws_region.current.region}",
     "FOREBAY_SECRETS=/forebay/${var.name}",
@@ -45,6 +46,8 @@ locals {
     "FOREBAY_CACHE_DISK=${var.cache_disk}",
     ], var.cache_disk != "ebs" ? [] : [
     "FOREBAY_CACHE_VOLUMES=${join(" ", local.cache_devices)}",
+    ], length(local.mount_names) == 0 ? [] : [
+    "FOREBAY_MOUNT_NAMES=${join(",", local.mount_names)}",
     ], var.https_proxy == null ? [] : [
     "HTTPS_PROXY=${var.https_proxy}",
     "NO_PROXY=169.254.169.254",
@@ -81,7 +84,7 @@ resource "aws_launch_template" "node" {
   instance_type          = count.index == 0 ? var.instance_types[0] : local.ena_express_types[0]
   ebs_optimized          = true
   update_default_version = true
-  user_data              = base64encode(local.user_data)
+  user_data              = base64encode(replace(local.user_data, local.balancer_placeholder, local.balancer_name))
 
   iam_instance_profile {
     arn = local.creates_role ? one(aws_iam_instance_profile.node[*].arn) : var.instance_profile_arn

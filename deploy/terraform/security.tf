@@ -91,16 +91,24 @@ resource "aws_vpc_security_group_ingress_rule" "floating" {
   cidr_ipv4         = each.value.cidr
 }
 
-# The new holder of an address sends tickle ACKs to the clients' source ports. Its security group has not seen those
-# connections, so it does not treat the segments as replies.
-resource "aws_vpc_security_group_egress_rule" "tickles" {
-  for_each          = local.floating_clients
+# Lock callbacks go to port 111, and to the random ports of lockd and rpc.statd, which may be reserved ones. One range takes
+# half as many rules as two, and cannot duplicate the rule for port 111 of a source in the same block, which AWS refuses.
+#
+# The new holder of a floating address sends tickle ACKs to the clients' source ports, which on Linux start at 665. Its
+# security group has not seen those connections, so it does not treat the segments as replies.
+resource "aws_vpc_security_group_egress_rule" "clients" {
+  for_each          = local.creates_rules && (local.has_lock_callbacks || local.is_floating) ? local.ipv4_clients : []
   security_group_id = aws_security_group.node[0].id
-  description       = "To clients: tickle ACKs"
+  description       = "To clients"
   ip_protocol       = "tcp"
-  from_port         = 665 # The lowest reserved port that a Linux client uses by default.
+  from_port         = local.has_lock_callbacks ? 111 : 665
   to_port           = 65535
   cidr_ipv4         = each.value
+}
+
+moved {
+  from = aws_vpc_security_group_egress_rule.tickles
+  to   = aws_vpc_security_group_egress_rule.clients
 }
 
 resource "aws_vpc_security_group_ingress_rule" "nodes" {

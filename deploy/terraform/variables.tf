@@ -121,6 +121,12 @@ variable "port_mapper" {
   }
 }
 
+variable "lock_callbacks" {
+  description = "Lets nodes connect to TCP ports 111 to 65535 of the IPv4 client_cidrs, for NFSv3 locks. Each block takes one outbound rule. The default, null, allows it if the port mapper is open and the rules fit in the security group's default quota."
+  type        = bool
+  default     = null
+}
+
 variable "direct_reads" {
   description = "Enables pNFS: clients (NFSv4.1 and later) read large files directly from the nodes, bypassing the load balancer and its per-gigabyte charge. Opens port 2049 of the nodes to the IPv4 client_cidrs. Requires an AMI whose forebay supports --client-address."
   type        = bool

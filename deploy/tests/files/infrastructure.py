@@ -19,6 +19,7 @@ from tools import AWS, DEBIAN, DEPLOY, REGION, TOOLS, run, terraform
 MODULE = DEPLOY / "terraform"
 EMULATOR = "http://127.0.0.1:5000"
 SERVICES = ["ec2", "autoscaling", "elb", "iam", "ssm", "cloudwatch", "cloudwatchlogs", "route53", "sts"]
+BALANCER_NAME = "planned-nfs-0123456789abcdef.elb.example.com"
 
 # The variables of all examples. Each example uses those that it declares.
 GIVEN = {
@@ -146,6 +147,10 @@ class Example:
     def __call__(self, command: str, *arguments, status=0) -> str:
         return terraform(self.directory, command, "-no-color", *arguments, environment=self.environment, status=status)
 
+    def assume_balancer_name(self) -> None:
+        """Makes plans show the user data, which is otherwise unknown until the load balancer exists."""
+        (self.directory / "../../balancer_override.tf").write_text(f'locals {{\n  balancer_name = "{BALANCER_NAME}"\n}}\n')
+
 
 def lives(place: pathlib.Path, emulator: Emulator, name: str, while_it_is_there=lambda example: None) -> str:
     """Applies the example, checks that a second plan is empty, and destroys every resource.
@@ -167,6 +172,7 @@ def lives(place: pathlib.Path, emulator: Emulator, name: str, while_it_is_there=
 def planned_user_data(place: pathlib.Path, emulator: Emulator) -> str:
     """The user data of the minimal example, computed without creating instances."""
     example = Example(place, emulator, "minimal")
+    example.assume_balancer_name()
     example("plan", "-input=false", "-out=planned")
     resources = json.loads(example("show", "-json", "planned"))["planned_values"]["root_module"]["child_modules"][0]["resources"]
     (template,) = [resource["values"] for resource in resources if resource["type"] == "aws_launch_template"]
@@ -202,6 +208,12 @@ def as_meant(emulator: Emulator, user_data: str) -> None:
     let_in = [network["CidrIp"] for network in clients["IpRanges"]] + [network["CidrIpv6"] for network in clients["Ipv6Ranges"]]
     assert let_in == GIVEN["client_cidrs"], clients
 
+    (nodes,) = emulator.client("ec2").describe_security_groups(GroupNames=["farm-node"])["SecurityGroups"]
+    (callbacks,) = [rule for rule in nodes["IpPermissionsEgress"] if (rule.get("FromPort"), rule.get("ToPort")) == (111, 65535)]
+    assert [network["CidrIp"] for network in callbacks["IpRanges"]] == GIVEN["client_cidrs"][:1], callbacks
+
+    assert f"FOREBAY_MOUNT_NAMES={BALANCER_NAME}\n" in user_data, user_data
+    user_data = user_data.replace(BALANCER_NAME, balancer["DNSName"])
     template = emulator.client("ec2").describe_launch_template_versions(LaunchTemplateName="farm")["LaunchTemplateVersions"][0][
         "LaunchTemplateData"
     ]

@@ -5,8 +5,8 @@ import pathlib
 import tomllib
 
 import yaml
-from infrastructure import Emulator
-from plans import Module, resources, user_data
+from infrastructure import BALANCER_NAME, Emulator
+from plans import Module, egress_to_clients, resources, user_data
 
 POOLS = ["10.0.0.16/29", "10.0.1.16/29", "10.0.2.16/30"]
 
@@ -48,7 +48,8 @@ def floating_addresses(place: pathlib.Path, emulator: Emulator) -> None:
 
     assert list(resources(planned, "aws_security_group")) == ["node[0]"]
     inbound = [("ingress", "tcp", 111), ("ingress", "tcp", 2049), ("ingress", "udp", 111)]
-    assert client_rules(planned) == [("egress", "tcp", 665), *inbound], client_rules(planned)
+    assert client_rules(planned) == [("egress", "tcp", 111), *inbound], client_rules(planned)
+    assert "MOUNT_NAMES" not in user_data(planned)
 
     policy = resources(planned, "aws_iam_role_policy")["node[0]"]["policy"]
     assert "elasticloadbalancing" not in policy, policy
@@ -64,6 +65,10 @@ def floating_addresses(place: pathlib.Path, emulator: Emulator) -> None:
     log_group = resources(planned, "aws_cloudwatch_log_group")["nodes[0]"]["name"]
     assert files(planned)["/etc/forebay/logs"] == f"FOREBAY_LOG_GROUP={log_group}\n"
     assert f":log-group:{log_group}:" in statements["SendLogs"]["Resource"]
+
+    # Tickle ACKs need their ports without lock callbacks too.
+    module.plan(floating_addresses=POOLS, min_size=6, port_mapper=False)
+    assert egress_to_clients(module.planned()) == {"10.0.0.0/8": ("tcp", 665, 65535)}
 
 
 def restricted_account(place: pathlib.Path, emulator: Emulator) -> None:
@@ -96,6 +101,8 @@ def restricted_account(place: pathlib.Path, emulator: Emulator) -> None:
         assert files(planned)[f"/etc/forebay/{when}-start"] == given[f"{when}_start_script"]
 
     assert "FOREBAY_CACHE_VOLUMES=/dev/xvdf /dev/xvdg\n" in files(planned)["/etc/forebay/environment"]
+    names = ",".join([BALANCER_NAME, given["dns_name"], *given["balancer_addresses"]])
+    assert f"FOREBAY_MOUNT_NAMES={names}\n" in files(planned)["/etc/forebay/environment"]
     templates = resources(planned, "aws_launch_template").values()
     assert [template["instance_type"] for template in templates] == given["instance_types"]
     for template in templates:

@@ -1,4 +1,4 @@
-"""Checks of the Terraform module's plans for the port mapper, discovery rules and the VPC. Nothing is applied."""
+"""Checks of the Terraform module's plans for the port mapper, locks, discovery rules and the VPC. Nothing is applied."""
 
 import base64
 import json
@@ -7,7 +7,7 @@ import re
 import tomllib
 
 import yaml
-from infrastructure import Emulator, Example
+from infrastructure import BALANCER_NAME, Emulator, Example
 
 TOOLS_EXPORT = {"name": "/tools", "source": "nfs://10.20.0.10/vol/tools"}
 
@@ -15,8 +15,10 @@ TOOLS_EXPORT = {"name": "/tools", "source": "nfs://10.20.0.10/vol/tools"}
 class Module:
     """The module, called with any arguments."""
 
-    def __init__(self, place: pathlib.Path, emulator: Emulator):
+    def __init__(self, place: pathlib.Path, emulator: Emulator, assumes_balancer_name: bool = True):
         self.example = Example(place, emulator, "minimal")
+        if assumes_balancer_name:
+            self.example.assume_balancer_name()
         (self.example.directory / "main.tf").write_text('provider "aws" {\n  region = var.region\n}\n')
         self.defaults = {
             "source": "../..",
@@ -62,7 +64,7 @@ def port_111(planned: dict) -> tuple[list[str], set[tuple[str, str]]]:
     rules = {
         (address.partition("[")[0], rule["protocol"])
         for address, rule in resources(planned, "aws_security_group_rule").items()
-        if rule["from_port"] == 111 and not address.startswith("egress_sources")
+        if rule["to_port"] == 111 and not address.startswith("egress_sources")
     }
     return listeners, rules
 
@@ -97,6 +99,44 @@ def user_data(planned: dict) -> str:
     return base64.b64decode(resources(planned, "aws_launch_template")["node[0]"]["user_data"]).decode()
 
 
+def egress_to_clients(planned: dict) -> dict[str, tuple[str, int, int]]:
+    """The transport and the range of ports, by block."""
+    rules = [rule for address, rule in resources(planned, "aws_security_group_rule").items() if address.startswith("egress_clients")]
+    return {rule["cidr_blocks"][0]: (rule["protocol"], rule["from_port"], rule["to_port"]) for rule in rules}
+
+
+def locks(place: pathlib.Path, emulator: Emulator) -> None:
+    """Nodes reach IPv4 clients within the quota of rules, and get the mounted name in a form that earlier releases ignore."""
+    module = Module(place, emulator)
+    blocks = [f"10.{number}.0.0/16" for number in range(51)]
+    warning = "Nodes cannot reach NFSv3 clients"
+
+    assert warning not in module.plan(client_cidrs=[*blocks[:50], "fd00:10::/32"])
+    full = module.planned()
+    assert egress_to_clients(full) == dict.fromkeys(blocks[:50], ("tcp", 111, 65535)), egress_to_clients(full)
+    of_balancer = ("egress_balancer", "egress_port_mapper")
+    egress = [name for name in resources(full, "aws_security_group_rule") if name.startswith("egress") and not name.startswith(of_balancer)]
+    assert len(egress) == 60, egress
+    assert f"FOREBAY_MOUNT_NAMES={BALANCER_NAME}\n" in user_data(full) and "mount_names" not in user_data(full)
+
+    for arguments, warns, rules in [
+        ({"client_cidrs": blocks}, True, 0),
+        ({"client_cidrs": blocks, "lock_callbacks": True}, False, 51),
+        ({"client_cidrs": blocks, "port_mapper": False}, False, 0),
+        ({"lock_callbacks": False}, False, 0),
+    ]:
+        assert (warning in module.plan(**arguments)) == warns, arguments
+        planned = module.planned()
+        assert len(egress_to_clients(planned)) == rules, arguments
+        assert user_data(planned) == user_data(full), f"{arguments} would replace every node"
+
+
+def user_data_limit(place: pathlib.Path, emulator: Emulator) -> None:
+    """The first plan checks the size, although the user data contains the name of a load balancer that does not exist yet."""
+    many = [TOOLS_EXPORT | {"name": f"/tools{number}"} for number in range(300)]
+    Module(place, emulator, assumes_balancer_name=False).expect("16 KiB of user data", 1, exports=many)
+
+
 def discovery(place: pathlib.Path, emulator: Emulator) -> None:
     """Rules with one name, nested exports and globs reach the node's configuration unchanged."""
     module = Module(place, emulator)
@@ -125,8 +165,6 @@ def discovery(place: pathlib.Path, emulator: Emulator) -> None:
     for warning in ("No export can store the cluster's backups", "Discovery cannot query"):
         assert warning in warnings, warnings[-3000:]
     module.expect("Two exports have the same name", 1, exports=[TOOLS_EXPORT, TOOLS_EXPORT])
-    many = [TOOLS_EXPORT | {"name": f"/tools{number}"} for number in range(300)]
-    module.expect("16 KiB of user data", 1, exports=many)
 
 
 def vpc_dns(place: pathlib.Path, emulator: Emulator) -> None:
@@ -135,4 +173,10 @@ def vpc_dns(place: pathlib.Path, emulator: Emulator) -> None:
     Module(place, emulator).expect(f"VPC {vpc} must have enable_dns_support and enable_dns_hostnames", 1, vpc_id=vpc)
 
 
-CHECKS = {"port mapper": port_mapper, "discovery rules": discovery, "DNS in the VPC": vpc_dns}
+CHECKS = {
+    "port mapper": port_mapper,
+    "NFSv3 locks": locks,
+    "size of the user data": user_data_limit,
+    "discovery rules": discovery,
+    "DNS in the VPC": vpc_dns,
+}
