@@ -15,6 +15,8 @@ BUILD_PACKAGES := gcc g++ libc6-dev make clang
 TEST_PACKAGES := user-mode-linux qemu-system-x86 busybox-static cpio xz-utils zstd kmod nfs-kernel-server nfs-ganesha nfs-ganesha-vfs rpcbind e2fsprogs xfsprogs iproute2 nftables libfaketime nfs-common krb5-kdc krb5-admin-server krb5-user acl attr nfs4-acl-tools fio git rsync python3 python3-venv sqlite3 procps haproxy keepalived chromium chromium-driver fonts-inter
 # Dependencies of the deploy/ tests. deploy/tests/setup.sh unpacks most of their tools into the build directory.
 FLEET_PACKAGES := gcc libc6-dev python3 python3-venv user-mode-linux kmod iproute2 nfs-common curl systemd util-linux diffutils qemu-system-x86 dnsmasq-base debootstrap
+# Additional dependencies of the container test. deploy/tests/setup-containers.sh fetches Kubernetes and Helm.
+CONTAINER_PACKAGES := buildah runc openssl ca-certificates
 # Servers and tools for the comparison benchmarks.
 BENCH_PACKAGES := iproute2 iperf3 nfs-ganesha nfs-ganesha-vfs nfs-ganesha-proxy-v4
 # Additional dependencies of `forebay-benches distance`.
@@ -50,10 +52,10 @@ if (($${#missing[@]})); then \
   apt-get -q install -y --no-install-recommends -o "DPkg::Path=$$quiet:/usr/sbin:/usr/bin:/sbin:/bin" "$${missing[@]}"; fi
 endef
 
-.PHONY: help demo check test test-long build-tests test-fleet test-kernels pictures simulate public-api nextest bench bench-distance farm-day dist licenses fmt deps-build deps-test deps-fleet deps-bench deps-dist cargo
+.PHONY: help demo check test test-long build-tests test-fleet test-kernels pictures simulate public-api nextest bench bench-distance farm-day dist licenses fmt deps-build deps-test deps-fleet deps-containers deps-bench deps-dist cargo
 
 help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 demo: deps-build ## build Forebay quickly and run the demo, with one node and with three
 	$(call WITH_ROCKSDB,0); $(CARGO) build --release --locked --config .config/demo.toml -p forebay-node --bin forebay
@@ -65,13 +67,14 @@ check: fmt nextest deps-test ## check formatting and lints, and run the quick un
 
 ifdef ONLY
 test: build-tests
+	$(if $(findstring containers,$(ONLY))$(findstring deploy_files,$(ONLY)),$(MAKE) deps-containers)
 	$(TESTED) $(NEXTEST) --ignore-default-filter $(ONLY)
 else
 test: fmt build-tests ## run all CI checks; ONLY=NAME runs only the tests whose names contain NAME, of either tier
 	$(TESTED) status=0; $(CARGO) test -q --locked --workspace --doc || status=1; $(NEXTEST) || status=1; exit $$status
 endif
 
-test-long: build-tests ## run the other tests: repeats on more kernels, real servers, Terraform, and upgrade and rollback
+test-long: build-tests deps-containers ## run the other tests: repeats on more kernels, real servers, Terraform, containers, and upgrade and rollback
 	$(TESTED) FOREBAY_PREVIOUS=$${FOREBAY_PREVIOUS:-$$(CARGO=$(CARGO) chaos/previous-release $(BUILD)/previous)}; \
 	  export FOREBAY_PREVIOUS; $(NEXTEST) --ignore-default-filter -E 'not default()' $(ONLY)
 
@@ -82,7 +85,7 @@ build-tests: nextest deps-build
 	  $(TESTED) status=0; $(CARGO) test --locked --workspace --all-targets --no-run || status=1; \
 	  wait $$! || { cat $(BUILD)/deps.log; exit 1; }; exit $$status
 
-test-fleet: build-tests ## test Terraform, the image, units, alerts, dashboard and Auto Scaling, without AWS
+test-fleet: build-tests deps-containers ## test Terraform, the image, containers, units, alerts, dashboard and Auto Scaling, without AWS
 	$(TESTED) $(NEXTEST) --ignore-default-filter -E 'test(/^(deploy_files|fleet)::/) | package(forebay-deploy)'
 	$(TESTED) $(NEXTEST) --run-ignored only --no-capture -E 'test(/^image::/)'
 
@@ -112,7 +115,7 @@ farm-day: deps-test ## run a day of a farm in 30 minutes, into bench-results/far
 	$(RELEASED) $(CARGO) build --release --locked -p forebay-node -p forebay-benches --bin forebay --bin forebay-benches
 	$(BUILD)/release/forebay-benches farm-day $(ARGS)
 
-dist: deps-build deps-dist ## build .deb, .rpm, archive, SBOM and checksums into dist/; ARCH=aarch64 or x86_64 (default: this machine's)
+dist: deps-build deps-dist ## build .deb, .rpm, archive, container image, SBOM and checksums into dist/; ARCH=aarch64 or x86_64 (default: this machine's)
 	PATH="$(abspath $(DIST_TOOLS))/bin:$$PATH" deploy/packages/build dist $(ARCH)
 
 licenses: cargo ## check dependency licences against deny.toml, and regenerate docs/licenses.md
@@ -142,8 +145,12 @@ deps-fleet: ## install missing dependencies of test-fleet
 	@$(call install,$(FLEET_PACKAGES))
 	@deploy/tests/setup.sh $(FLEET_TOOLS)
 
+deps-containers: deps-fleet ## install missing dependencies of the container test
+	@$(call install,$(CONTAINER_PACKAGES))
+	@deploy/tests/setup-containers.sh $(BUILD)/container-tools
+
 deps-dist:
-	@$(call install,llvm python3-venv $(if $(ARCH),qemu-user $(LIBC_$(ARCH))))
+	@$(call install,buildah llvm python3-venv $(if $(ARCH),qemu-user $(LIBC_$(ARCH))))
 	@[[ -z "$(ARCH)" ]] || rustup target add "$(ARCH)-unknown-linux-gnu"
 	@python3 -m venv $(DIST_TOOLS)
 	@$(DIST_TOOLS)/bin/pip install -q --disable-pip-version-check ziglang==0.17.1 cargo-zigbuild==0.24.1

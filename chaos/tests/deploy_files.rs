@@ -21,3 +21,8 @@ fn units_alerts_dashboard_and_manifests_are_valid() -> Result<()> {
 fn terraform_examples_apply_to_an_emulator() -> Result<()> {
     check("aws")
 }
+
+#[test]
+fn containers_of_the_chart_serve_and_restart() -> Result<()> {
+    check("containers")
+}

@@ -1,4 +1,5 @@
-# A three-node Forebay cluster in front of a file server. First set the source URL below and create the secret:
+# A three-node Forebay cluster in front of a file server, as deploy/chart renders it. First set the source URL and the
+# image below, and create the secret:
 #   kubectl create secret generic forebay --from-literal=token=$(head -c 24 /dev/urandom | base64) \
 #     --from-literal=recovery=$(head -c 32 /dev/urandom | base64) --from-literal=admin=$(head -c 24 /dev/urandom | base64)
 apiVersion: v1
@@ -77,6 +78,8 @@ spec:
   replicas: 3
   # The bootstrap needs all three pods at once.
   podManagementPolicy: Parallel
+  # A node can be ready before it is in the ring, so a rolling update pauses after each pod.
+  minReadySeconds: 10
   selector:
     matchLabels:
       app: forebay
@@ -87,6 +90,7 @@ spec:
     spec:
       # A node first drains its clients, for up to 100 seconds.
       terminationGracePeriodSeconds: 130
+      automountServiceAccountToken: false
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -135,6 +139,11 @@ spec:
               subPath: forebay.toml
             - name: secret
               mountPath: /etc/forebay/secret
+              readOnly: true
+            # Where commands under `kubectl exec` look for the admin token.
+            - name: secret
+              mountPath: /etc/forebay.admin
+              subPath: admin
               readOnly: true
       volumes:
         - name: settings

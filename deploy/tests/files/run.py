@@ -1,4 +1,6 @@
-"""Runs the checks of the fleet's files, several at a time, and prints a line for each. Usage: run.py FOREBAY-BINARY [aws|files]
+"""Runs the checks of the fleet's files, several at a time, and prints a line for each.
+
+Usage: run.py FOREBAY-BINARY [aws|files|containers]
 
 It starts itself again in namespaces of its own: so its addresses and ports are nobody else's, and whatever it started ends with it.
 """
@@ -10,6 +12,8 @@ import sys
 import tempfile
 import time
 
+import chart
+import containers
 import image
 import infrastructure
 import journal
@@ -112,6 +116,15 @@ def in_aws(report: Report, place: pathlib.Path, forebay: pathlib.Path) -> None:
         process.wait()
 
 
+def in_containers(report: Report, place: pathlib.Path, forebay: pathlib.Path) -> None:
+    """Installs the chart, and runs the image as the stored objects describe."""
+    report.check("the chart matches the manifest", chart.matches_manifest, directory(place, "render"))
+    stored = report.check("kube-apiserver accepts both", chart.install, directory(place, "api"), containers.VALUES)
+    built = report.check("the image builds", containers.build_image, place, forebay)
+    if stored and built:
+        report.check("containers serve and restart", containers.serve_and_restart, place, forebay, built, stored)
+
+
 def directory(place: pathlib.Path, name: str) -> pathlib.Path:
     (place / name).mkdir()
     return place / name
@@ -125,7 +138,7 @@ def main() -> int:
     run("ip", "address", "add", "169.254.169.254/32", "dev", "lo")
     with tempfile.TemporaryDirectory(prefix="forebay-fleet-") as place:
         with concurrent.futures.ThreadPoolExecutor(2) as pool:
-            for name, function in {"aws": in_aws, "files": on_its_own}.items():
+            for name, function in {"aws": in_aws, "files": on_its_own, "containers": in_containers}.items():
                 pool.submit(report.chain, name, function, directory(pathlib.Path(place), name), forebay)
     print(f"{report.passed} passed, {report.failed} failed, in {time.monotonic() - started:.0f} s")
     return 1 if report.failed or not report.passed else 0

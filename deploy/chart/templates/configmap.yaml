@@ -1,0 +1,37 @@
+{{- $seeds := list }}
+{{- range until (int .Values.replicas) }}
+  {{- $seeds = append $seeds (printf "%s-%d.%s-nodes:2051" $.Release.Name . $.Release.Name) }}
+{{- end }}
+{{- $stores := list }}
+{{- range $index, $_ := .Values.disks.cache }}
+  {{- $stores = append $stores (printf "/var/cache/forebay/%d" $index) }}
+{{- end }}
+{{- /* With a Local policy, a client whose connection is closed may always return to the same pod. */}}
+{{- $isLocal := and (ne .Values.service.type "ClusterIP") (eq .Values.service.externalTrafficPolicy "Local") }}
+{{- $defaults := dict
+  "join" (join "," $seeds)
+  "bootstrap_expect" (min 3 (len $seeds))
+  "token_file" "/etc/forebay/secret/token"
+  "recovery_key_file" "/etc/forebay/secret/recovery"
+  "admin_token_file" "/etc/forebay/secret/admin"
+  "monitor" "0.0.0.0:9050"
+  "cache" ($stores | default "/var/lib/forebay/cache")
+  "rebalance" (ternary "off" "on" $isLocal)
+}}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ .Release.Name }}
+data:
+  {{- /* JSON's scalars and lists are valid TOML. toToml would write the integers of a values file as floats. */}}
+  forebay.toml: |
+    {{- range $key, $value := mergeOverwrite $defaults .Values.settings }}
+    {{ $key }} = {{ toJson $value }}
+    {{- end }}
+    {{- range .Values.exports | default nil | required "exports must list at least one export" }}
+
+    [[export]]
+    {{- range $key, $value := . }}
+    {{ $key }} = {{ toJson $value }}
+    {{- end }}
+    {{- end }}

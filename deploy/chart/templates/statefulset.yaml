@@ -1,0 +1,115 @@
+{{- $disks := dict "data" .Values.disks.data }}
+{{- range $index, $disk := .Values.disks.cache }}
+  {{- $_ := set $disks (printf "cache-%d" $index) $disk }}
+{{- end }}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ .Release.Name }}
+spec:
+  serviceName: {{ .Release.Name }}-nodes
+  replicas: {{ .Values.replicas }}
+  # The bootstrap needs several pods at once, and so does a restart of all.
+  podManagementPolicy: Parallel
+  # A node can be ready before it is in the ring, so a rolling update pauses after each pod.
+  minReadySeconds: 10
+  selector:
+    matchLabels:
+      app: {{ .Release.Name }}
+  template:
+    metadata:
+      labels:
+        app: {{ .Release.Name }}
+      annotations:
+        # Other settings or another traffic policy restart the pods. Scaling does not.
+        checksum/settings: {{ list .Values.settings .Values.service.type .Values.service.externalTrafficPolicy | toJson | sha256sum | quote }}
+    spec:
+      # A node first drains its clients.
+      terminationGracePeriodSeconds: {{ add 30 (.Values.settings.drain_seconds | default 100) }}
+      automountServiceAccountToken: false
+      {{- with .Values.image.pullSecrets }}
+      imagePullSecrets:
+        {{- range . }}
+        - name: {{ quote . }}
+        {{- end }}
+      {{- end }}
+      {{- with .Values.nodeSelector }}
+      nodeSelector: {{ toJson . }}
+      {{- end }}
+      {{- with .Values.tolerations }}
+      tolerations: {{ toJson . }}
+      {{- end }}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app: {{ .Release.Name }}
+      containers:
+        - name: forebay
+          image: {{ required "image.repository must name the pushed image" .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+          ports:
+            - containerPort: 2049
+              name: nfs
+            - containerPort: 111
+              name: portmap-tcp
+            - containerPort: 111
+              name: portmap-udp
+              protocol: UDP
+            - containerPort: 9050
+              name: monitor
+          # There is no liveness probe: without a quorum /healthz fails on every node, and restarts would not help.
+          readinessProbe:
+            httpGet:
+              path: /healthz
+              port: monitor
+            {{- toYaml .Values.readinessProbe | nindent 12 }}
+          resources: {{ toJson .Values.resources }}
+          securityContext:
+            runAsUser: 0
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+              # For port 111, and because file servers usually require a source port below 1024.
+              add: [NET_BIND_SERVICE]
+          volumeMounts:
+            - name: data
+              mountPath: /var/lib/forebay
+            {{- range $index, $_ := .Values.disks.cache }}
+            - name: cache-{{ $index }}
+              mountPath: /var/cache/forebay/{{ $index }}
+            {{- end }}
+            - name: settings
+              mountPath: /etc/forebay.toml
+              subPath: forebay.toml
+            - name: secret
+              mountPath: /etc/forebay/secret
+              readOnly: true
+            # Where commands under `kubectl exec` look for the admin token.
+            - name: secret
+              mountPath: /etc/forebay.admin
+              subPath: admin
+              readOnly: true
+      volumes:
+        - name: settings
+          configMap:
+            name: {{ .Release.Name }}
+        - name: secret
+          secret:
+            secretName: {{ .Values.secretName | default .Release.Name }}
+            defaultMode: 0400
+  volumeClaimTemplates:
+    {{- range $name, $disk := $disks }}
+    - metadata:
+        name: {{ $name }}
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with $disk.storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests:
+            storage: {{ required "each disk needs a size" $disk.size }}
+    {{- end }}
