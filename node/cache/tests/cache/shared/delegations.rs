@@ -445,3 +445,21 @@ async fn no_delegations_are_granted_while_old_release_is_in_ring() {
         assert_eq!(home.keep(file, 0, Bytes::new(), false).await, None);
     }
 }
+
+/// Mutations wait for all clients without a home node while records may be missing, and a growing fleet has many.
+#[apply(in_virtual_time)]
+async fn nodes_that_join_together_miss_no_delegation_records() {
+    let (_clients, mut cluster) = start(1, false).await;
+    // Longer than the records of a starting cluster count as incomplete.
+    tokio::time::sleep(Duration::from_secs(250)).await;
+    // The first new node cannot fetch its records until the second has asked it for its own.
+    cluster.net.cut(NodeId(1), NodeId(2));
+    for id in [2, 3] {
+        cluster.join(NodeId(id), options(Consistency::Scratch)).await;
+        cluster.node(id).coherence.mark_first_boot();
+        tokio::time::sleep(Duration::from_millis(300)).await;
+    }
+    cluster.net.heal();
+    cluster.wait_converged().await;
+    assert!(cluster.node(3).coherence.claim(0).await.is_whole);
+}

@@ -84,7 +84,7 @@ impl Coherence {
             self.registry.table.lock().mark_complete();
         } else if is_new || self.record_failures(previous, current) {
             // Failed nodes or earlier processes may have left clients with unrecorded delegations.
-            self.registry.table.lock().mark_incomplete(self.now());
+            self.mark_incomplete();
         }
         let KeySnapshot { keys, received } = self.registry.table.lock().snapshot();
         let moved = HandoverPlan::new(&keys, previous.filter(|_| was_complete), current, restarted, self.me);
@@ -155,8 +155,12 @@ impl Coherence {
             is_complete
         });
         let all_complete = join_all(requests).await.into_iter().all(|is_complete| is_complete);
-        let mut table = self.registry.table.lock();
-        if all_complete { table.mark_complete() } else { table.mark_incomplete(self.now()) }
+        if all_complete { self.registry.table.lock().mark_complete() } else { self.mark_incomplete() }
+    }
+
+    fn mark_incomplete(&self) {
+        tracing::info!("delegation records may be missing; mutations briefly wait for clients that have no home node");
+        self.registry.table.lock().mark_incomplete(self.now());
     }
 }
 

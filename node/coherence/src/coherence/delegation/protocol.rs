@@ -172,6 +172,7 @@ impl Coherence {
         let is_revoked = self.inner.read().owner.has_lease(now)
             && self.registry.table.lock().revoke_if_overdue(file, client, lease_ms, now);
         if is_revoked {
+            tracing::warn!(client, "delegation revoked: no node has had its client while a mutation waited for it");
             self.returned(DelegationReturn { file, client, number, is_revoked: true });
         }
         is_revoked
@@ -335,8 +336,15 @@ impl Coherence {
                 self.wait_for_ring(epoch).await;
                 match self.ring().filter(|ring| ring.epoch().0 >= epoch) {
                     Some(ring) => {
+                        let is_new = self.inner.read().owner.is_first_boot();
                         let table = self.registry.table.lock();
-                        self.records_response(&table, table.replica_page(&ring, from, after, PAGE_MAX))
+                        let mut response =
+                            self.records_response(&table, table.replica_page(&ring, from, after, PAGE_MAX));
+                        // A node that is joining too has never had records, and so has lost none.
+                        if let Response::Records { is_complete, .. } = &mut response {
+                            *is_complete |= is_new && table.is_unfetched();
+                        }
+                        response
                     }
                     None => Response::Refused,
                 }
