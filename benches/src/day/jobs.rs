@@ -30,7 +30,7 @@ use super::{
 use crate::full::traces::{CHUNK, Zipf};
 
 /// The mean pause of a client. After each, it checks for a new release, and may run a job.
-const PAUSE: Duration = Duration::from_secs(10);
+const PAUSE: Duration = Duration::from_secs(20);
 const TILE_BYTES: u64 = 128 << 10;
 const TILES: usize = 4;
 const FRAME_BYTES: u64 = 512 << 10;
