@@ -1,4 +1,4 @@
-"""Checks of the Terraform module's plans for the port mapper, locks, discovery rules and the VPC. Nothing is applied."""
+"""Checks of the Terraform module's plans for the port mapper, locks, discovery rules and the VPC. None is applied."""
 
 import base64
 import json
@@ -101,12 +101,13 @@ def user_data(planned: dict) -> str:
 
 def egress_to_clients(planned: dict) -> dict[str, tuple[str, int, int]]:
     """The transport and the range of ports, by block."""
-    rules = [rule for address, rule in resources(planned, "aws_security_group_rule").items() if address.startswith("egress_clients")]
+    all_rules = resources(planned, "aws_security_group_rule")
+    rules = [rule for address, rule in all_rules.items() if address.startswith("egress_clients")]
     return {rule["cidr_blocks"][0]: (rule["protocol"], rule["from_port"], rule["to_port"]) for rule in rules}
 
 
 def locks(place: pathlib.Path, emulator: Emulator) -> None:
-    """Nodes reach IPv4 clients within the quota of rules, and get the mounted name in a form that earlier releases ignore."""
+    """Nodes reach IPv4 clients within the quota of rules, and earlier releases ignore the mounted name."""
     module = Module(place, emulator)
     blocks = [f"10.{number}.0.0/16" for number in range(51)]
     warning = "Nodes cannot reach NFSv3 clients"
@@ -115,7 +116,8 @@ def locks(place: pathlib.Path, emulator: Emulator) -> None:
     full = module.planned()
     assert egress_to_clients(full) == dict.fromkeys(blocks[:50], ("tcp", 111, 65535)), egress_to_clients(full)
     of_balancer = ("egress_balancer", "egress_port_mapper")
-    egress = [name for name in resources(full, "aws_security_group_rule") if name.startswith("egress") and not name.startswith(of_balancer)]
+    names = resources(full, "aws_security_group_rule")
+    egress = [name for name in names if name.startswith("egress") and not name.startswith(of_balancer)]
     assert len(egress) == 60, egress
     assert f"FOREBAY_MOUNT_NAMES={BALANCER_NAME}\n" in user_data(full) and "mount_names" not in user_data(full)
 
@@ -132,7 +134,7 @@ def locks(place: pathlib.Path, emulator: Emulator) -> None:
 
 
 def user_data_limit(place: pathlib.Path, emulator: Emulator) -> None:
-    """The first plan checks the size, although the user data contains the name of a load balancer that does not exist yet."""
+    """The first plan checks the size, although the user data names a load balancer that does not exist yet."""
     many = [TOOLS_EXPORT | {"name": f"/tools{number}"} for number in range(300)]
     Module(place, emulator, assumes_balancer_name=False).expect("16 KiB of user data", 1, exports=many)
 
