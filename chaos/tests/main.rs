@@ -11,6 +11,7 @@ mod image;
 mod kerberos;
 mod kernel_client;
 mod lab;
+mod nfs3_locks;
 mod scenarios;
 mod self_healing;
 mod shipped_kernel;

@@ -27,6 +27,8 @@ pub struct BackupMark {
     all: u64,
     epoch: u32,
     machines: usize,
+    /// A digest of the hosts that a restore must notify.
+    hosts: u64,
 }
 
 impl BackupMark {
@@ -65,6 +67,11 @@ impl MetadataStore {
             all: changed(&TRACKED_TABLES),
             epoch: self.read(|state| state.epoch),
             machines: self.read(|state| state.nodes.machines().len()),
+            hosts: self.read(|state| {
+                let mut hasher = std::hash::DefaultHasher::new();
+                state.hosts().iter().for_each(|(_, host)| std::hash::Hash::hash(&host.name, &mut hasher));
+                std::hash::Hasher::finish(&hasher)
+            }),
         }
     }
 

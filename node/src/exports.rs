@@ -490,6 +490,7 @@ pub fn open(config: &ExportConfig, network: &RemoteSources) -> anyhow::Result<Ex
 }
 
 fn open_as(config: &ExportConfig, network: &RemoteSources, is_derived: bool) -> anyhow::Result<Export> {
+    let mut outage: Option<Arc<dyn forebay_server::files::OutageLimit>> = None;
     let source = match &config.source {
         SourceConfig::Local(path) => {
             let source = LocalSource::open(path, LocalOptions::default());
@@ -499,9 +500,11 @@ fn open_as(config: &ExportConfig, network: &RemoteSources, is_derived: bool) -> 
             let source = network
                 .add_as(config, is_derived)
                 .context("no cache or TLS configuration is available for the NFS source; a node that started without NFS sources needs a restart")?;
+            outage = Some(source.outage.clone());
             Source::Cached(source.cached.clone())
         }
     };
     Ok(Export::new(config.name.clone(), config.url.clone(), config.options.clone(), source)
+        .with_outage_limit(outage)
         .with_client_rules(config.client_rules()))
 }

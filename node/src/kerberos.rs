@@ -13,6 +13,17 @@ pub use crate::compat::kerberos::*;
 /// # Errors
 /// The keytab is unusable, or the GSS library is missing. The message gives the remedy.
 pub fn enable(server: &Server, keytab: &Path) -> Result<Arc<Kerberos>> {
+    let (file, names) = (keytab.display(), read_keytab(keytab)?);
+    let kerberos =
+        Kerberos::new(keytab, server.home().epoch).map_err(|error| anyhow!("cannot use the keytab {file}: {error}"))?;
+    let kerberos = Arc::new(kerberos);
+    server.accept_kerberos(kerberos.clone());
+    tracing::info!(keys = names.join(", "), "Kerberos authentication enabled");
+    Ok(kerberos)
+}
+
+/// The principals in a keytab that has a key for NFS.
+pub(crate) fn read_keytab(keytab: &Path) -> Result<Vec<String>> {
     let file = keytab.display();
     let bytes = fs::read(keytab).with_context(|| format!("cannot read the keytab {file}"))?;
     let Some(names) = principals(&bytes) else {
@@ -25,12 +36,7 @@ pub fn enable(server: &Server, keytab: &Path) -> Result<Arc<Kerberos>> {
             -k FILE nfs/NAME'";
         bail!("the keytab {file} {contents}; {remedy}");
     }
-    let kerberos =
-        Kerberos::new(keytab, server.home().epoch).map_err(|error| anyhow!("cannot use the keytab {file}: {error}"))?;
-    let kerberos = Arc::new(kerberos);
-    server.accept_kerberos(kerberos.clone());
-    tracing::info!(keys = names.join(", "), "Kerberos authentication enabled");
-    Ok(kerberos)
+    Ok(names)
 }
 
 /// The distinct principals in a keytab; `None` if it is malformed. See "Keytab file format" in MIT's documentation.

@@ -6,6 +6,7 @@ mod service;
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
+    sync::Weak,
     time::Duration,
 };
 
@@ -18,6 +19,7 @@ use forebay_proto::{
     rpc::{AcceptStatus, Credential, Reply, ReplyHeader},
     xdr::{Reader, Xdr},
 };
+use forebay_server::server::Server;
 use tokio_util::sync::CancellationToken;
 
 /// Interval between registrations, because a restarted port mapper has lost its mappings.
@@ -25,7 +27,9 @@ const REGISTER_INTERVAL: Duration = Duration::from_secs(60);
 /// Call timeout. The port mapper is local.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const LOCAL_MAPPER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), portmap::PORT);
-const NLM: u32 = 100_021;
+const NLM: u32 = nfs3::nlm::PROGRAM;
+/// Announcements that wait for the metadata store. A client repeats one that gets no reply.
+const REBOOTS_MAX: usize = 1024;
 const PROGRAMS: [(u32, u32); 6] = [
     (nfs3::PROGRAM, nfs3::VERSION),
     (mount::PROGRAM, mount::VERSION),
@@ -36,14 +40,23 @@ const PROGRAMS: [(u32, u32); 6] = [
 ];
 
 /// Announces `nfs` until `stop`. A loopback address is not announced, since no other host can reach it.
-pub async fn register(nfs: SocketAddr, stop: CancellationToken) {
+/// The built-in port mapper passes the reboots that clients announce to `server`.
+pub async fn register(nfs: SocketAddr, server: Weak<Server>, stop: CancellationToken) {
     if nfs.ip().is_loopback() {
         return;
     }
     match service::Service::bind(SocketAddr::new(nfs.ip(), portmap::PORT), &PROGRAMS, nfs.port()) {
         Ok(service) => {
             tracing::info!(port = portmap::PORT, "serving the port mapper");
-            service.run(stop).await;
+            let (sender, mut reboots) = tokio::sync::mpsc::channel::<service::Reboot>(REBOOTS_MAX);
+            let release = async {
+                while let Some(((address, (name, nsm_state)), server)) = reboots.recv().await.zip(server.upgrade()) {
+                    while !server.host_rebooted(address, &name, nsm_state).await {
+                        tokio::time::sleep(CALL_TIMEOUT).await;
+                    }
+                }
+            };
+            tokio::join!(service.run(sender, stop.clone()), stop.run_until_cancelled(release));
         }
         Err(error) => {
             if error.kind() != std::io::ErrorKind::AddrInUse {

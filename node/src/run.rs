@@ -179,7 +179,9 @@ async fn start_on(
         backup: backups::scheduler(&config, &server.plane, name),
         fleet: fleet.clone(),
         tls: config.tls.clone().map(Arc::new),
-        access: Access::new(config.admin_token.as_ref()).ok().context("the system's random number generator failed")?,
+        access: Access::with_private_reads(config.admin_token.as_ref(), interop.has_private_reads)
+            .ok()
+            .context("the system's random number generator failed")?,
     };
     admin::doctor::warn_of_certificates(&state);
     if let Some(fleet) = &fleet {

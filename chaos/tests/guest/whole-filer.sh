@@ -29,7 +29,7 @@ check "NFSv3 mount without options" plain /three/home $C
 showmount -e --no-headers "$SERVER" >/tmp/exports
 same "showmount lists the exports" "$COUNT" "$(grep -c '^/vol/' /tmp/exports)"
 same "an excluded export is not listed" 0 "$(grep -c private /tmp/exports)"
-refused "a lock fails at once" "no locks available" timeout 10 flock -x $C/named true
+check "a lock" flock -x $C/named true
 same "every export has its own files" "$(seq "$COUNT")" "$(cat $A/vol/*/file | sort -n)"
 
 for top in $A/home $B $C; do

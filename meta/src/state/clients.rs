@@ -61,6 +61,7 @@ pub(super) enum Recorded {
 pub struct Clients {
     records: BTreeMap<u64, ClientRecord>,
     by_owner: BTreeMap<Bytes, u64>,
+    pub(super) hosts: super::Hosts,
 }
 
 impl Clients {
@@ -185,6 +186,7 @@ impl Clients {
         for record in self.records.values() {
             changes.put(Table::Clients, number_key(record.clientid), record);
         }
+        self.hosts.rows(changes);
     }
 
     pub(super) fn load(&mut self, key: &[u8], value: &[u8]) -> Result<(), Damaged> {

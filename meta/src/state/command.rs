@@ -207,6 +207,8 @@ pub enum Command {
         node: NodeId,
         name: Option<String>,
     },
+    /// Changes a host that uses NFSv3 locks, or its locks.
+    ChangeHost(super::HostChange),
 }
 
 /// A lock or share reservation operation for [`Command::AtHome`]. The equivalent plain [`Command`]s are not fenced.
@@ -289,6 +291,7 @@ impl Command {
             Self::ChangeJob { .. } => Some(Feature::CacheJobs),
             Self::LockFile { .. } | Self::IdentifyLocks(_) => Some(Feature::FileIdentities),
             Self::SetMachine { .. } => Some(Feature::Generations),
+            Self::ChangeHost(_) => Some(Feature::Nfs3Locks),
             _ => None,
         }
     }

@@ -12,6 +12,10 @@ mod changes;
 mod clients;
 mod command;
 mod fsids;
+mod host_commands;
+#[cfg(test)]
+mod host_tests;
+mod hosts;
 mod jobs;
 mod locks;
 mod machines;
@@ -33,10 +37,11 @@ use clients::Recorded;
 pub use clients::{CLIENTS_MAX, ClientRecord, Clients, Home};
 pub use command::{Command, DecodeError, FORGET_MAX, Locking, Reply};
 pub use fsids::{FSIDS_MAX, FsidKey, Fsids};
+pub use hosts::{Host, HostCall, HostChange, HostName, Hosts, Sighting};
 pub use jobs::{JOBS_MAX, JobChange, JobRecord};
 pub use locks::{
     ALL_MAX, ByteRangeLock, CLIENT_MAX, FileKey, FileLocks, LockRefused, Locks, Piece, Pieces, Range, Share,
-    StateOwner, file_identity, matching_identities,
+    StateOwner, file_identity, is_host_id, matching_identities,
 };
 pub use nodes::{NODE_LEASE_MS, NODES_MAX, NodeDescription, NodeId, NodeRecord, NodeState, Nodes, RingRecord};
 pub use restore::{
@@ -151,6 +156,7 @@ impl State {
             Command::ChangeAddresses(change) => found(self.nodes.floating.apply(change, changes)),
             Command::SetMachine { node, .. } if self.nodes.node(*node).is_none() => Reply::Absent,
             Command::SetMachine { node, name } => done(self.nodes.machines.set(*node, name.clone(), changes)),
+            Command::ChangeHost(change) => self.change_host(change, changes),
             other => self.apply_for_clients(other, changes),
         }
     }
@@ -458,6 +464,8 @@ impl State {
             budget if budget.starts_with(budgets::BUDGET) => self.exports.budgets.load(key, value)?,
             row if row.starts_with(addresses::FLOATING) => self.nodes.floating.load(value)?,
             row if row.starts_with(machines::MACHINE) => self.nodes.machines.load(value)?,
+            row if row.starts_with(hosts::HOST) => self.clients.hosts.load(value)?,
+            row if row.starts_with(hosts::REVOKED) => self.clients.hosts.load_revoked(value)?,
             job if job.starts_with(jobs::JOB) => self.pins.jobs.load(key, value)?,
             other => {
                 let what = format!("unknown key {:?}", String::from_utf8_lossy(other));

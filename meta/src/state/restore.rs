@@ -174,6 +174,9 @@ impl Restore {
             // A pending reclaim refers to locks, which a backup does not contain.
             Table::Inherited => {}
             Table::Facts if key.starts_with(super::machines::MACHINE) => {}
+            Table::Facts if key.starts_with(super::hosts::HOST) => {
+                super::hosts::restore(value, (self.state.epoch, self.state.now_ms), &mut changes)?;
+            }
             Table::NodeKeys => self.last_node = self.last_node.max(decode_row::<NodeId>(kind, value)?.0),
             _ => changes.put_bytes(kind, key, value.to_vec()),
         }

@@ -366,6 +366,7 @@ fn stale_unlock_from_a_former_home_node_is_ignored() {
 
 /// One of each command, as encoded by the release that introduced it.
 fn every_command() -> Vec<Command> {
+    let call = HostCall::new(([10, 0, 0, 2].into(), b"host".as_slice().into()), 9, true);
     let (file, path) = (FileKey { fsid: 3, fileid: 300 }, Bytes(b"a/b".to_vec()));
     let share = Share { owner: owner(5), access: 3, deny: 2 };
     vec![
@@ -436,6 +437,27 @@ fn every_command() -> Vec<Command> {
         },
         Command::IdentifyLocks(vec![(file, FileKey { fsid: 8, fileid: 9 })]),
         Command::SetMachine { node: NODE, name: Some("i-1:2051".into()) },
+        Command::ChangeHost(HostChange::Lock {
+            call: call.clone(),
+            file: (file, FileKey { fsid: 8, fileid: 9 }),
+            lock: lock(5, true),
+            waits: true,
+            is_reclaim: false,
+            nsm_state: 3,
+            via: (NODE, [10, 0, 0, 1].into()),
+        }),
+        Command::ChangeHost(HostChange::Retry { file: (file, FileKey { fsid: 8, fileid: 9 }), lock: lock(5, true) }),
+        Command::ChangeHost(HostChange::Cancel { call: call.clone(), file, lock: lock(5, true) }),
+        Command::ChangeHost(HostChange::Unlock { call, file, lock: lock(5, false) }),
+        Command::ChangeHost(HostChange::Notify { id: 5, nsm_state: 7 }),
+        Command::ChangeHost(HostChange::Sighted(
+            [Sighting::Answered(4045), Sighting::Active, Sighting::Replaced, Sighting::Reclaiming]
+                .map(|it| (5, 6, it))
+                .into(),
+        )),
+        Command::ChangeHost(HostChange::Revoke { id: 5, seen_ms: Some(6) }),
+        Command::ChangeHost(HostChange::Forget { id: 5, seen_ms: 6 }),
+        Command::ChangeHost(HostChange::EndReclaims),
     ]
 }
 

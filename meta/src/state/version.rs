@@ -50,6 +50,10 @@ pub enum Feature {
     FetchWritten,
     /// A node's weight follows the stores that it has opened.
     StoreWeights,
+    /// NFSv3 clients lock files with NLM.
+    Nfs3Locks,
+    /// The export option `fail_after`.
+    FailAfter,
 }
 
 impl Feature {
@@ -71,7 +75,9 @@ impl Feature {
             | Self::Generations
             | Self::CommandUsers
             | Self::FetchWritten
-            | Self::StoreWeights => 3,
+            | Self::StoreWeights
+            | Self::Nfs3Locks
+            | Self::FailAfter => 3,
         }
     }
 }

@@ -42,7 +42,7 @@ pub fn get(stateid: Stateid, offset: u64) -> Op {
         layout_type: LAYOUT_TYPE,
         iomode: IOMODE_READ,
         offset,
-        length: u64::MAX,
+        length: 4096,
         min_length: 4096,
         stateid,
         max_count: MAX_COUNT,

@@ -39,6 +39,9 @@ pub(crate) struct ConnectionLoad {
     pub(crate) term: OnceLock<u64>,
     /// Set if the client has connected to a floating address.
     pub(crate) endpoint: OnceLock<Arc<Endpoint>>,
+    /// This node's address.
+    pub(crate) local: OnceLock<std::net::IpAddr>,
+    lock_calls: AtomicU64,
     /// The counters of the first client address that has used the connection. A peer relays the calls of many.
     traffic: OnceLock<Arc<ClientTraffic>>,
     /// Calls without a session.
@@ -62,6 +65,11 @@ impl ConnectionLoad {
     /// Admitted mutations in progress.
     pub(crate) fn mutations(&self) -> usize {
         self.mutations.load(Ordering::Relaxed)
+    }
+
+    /// Counts an NLM call, and returns the number of earlier ones.
+    pub(crate) fn count_lock_call(&self) -> u64 {
+        self.lock_calls.fetch_add(1, Ordering::Relaxed)
     }
 
     pub(crate) fn destination(&self) -> u64 {

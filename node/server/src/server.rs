@@ -132,6 +132,7 @@ pub struct Server {
     pub(crate) quotas: Quotas,
     /// The queue of new lock waiters.
     pub(crate) lock_waiters: OnceLock<tokio::sync::mpsc::Sender<Waiter>>,
+    pub(crate) nlm: crate::state::nfs3_locks::LockManager,
     /// Empty on a standalone node.
     pub(crate) cluster: ClusterServices,
     security: SecurityServices,
@@ -215,6 +216,7 @@ impl Server {
             free_space: FreeSpaceCache::default(),
             quotas: Quotas::default(),
             lock_waiters: OnceLock::new(),
+            nlm: Default::default(),
             cluster: ClusterServices::default(),
             security: SecurityServices::default(),
             users: LazyLock::new(Users::default),
@@ -264,6 +266,10 @@ impl Server {
     /// The lease in milliseconds.
     pub fn lease_ms(&self) -> u64 {
         u64::try_from(self.options.lease.as_millis()).unwrap_or(u64::MAX)
+    }
+
+    pub(crate) fn grace_ms(&self) -> u64 {
+        self.options.grace_ms()
     }
 
     /// The lease in seconds, as GETATTR reports it.

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use forebay_cluster::{control::ThisNode, rpc::Service};
 use forebay_meta::{
     Command, MetadataStore,
-    state::{Home, NodeId},
+    state::{Home, NodeId, is_host_id},
 };
 use forebay_proto::nfs4::ClientId;
 
@@ -28,6 +28,9 @@ impl SharedLocks {
 
     /// Expires a client of any node if its lease is over. Returns whether its state is now freed.
     pub async fn expire(&self, server: &Server, holder: ClientId) -> bool {
+        if is_host_id(holder.0) {
+            return server.expire_host(holder.0).await;
+        }
         // Locks under a former client ID belong to the client that may reclaim them.
         let found = self.metadata.read(|state| {
             let holder = state.locks.reclaimer(holder.0).unwrap_or(holder.0);

@@ -4,12 +4,12 @@
 //! from periodic samples. Memory is bounded: addresses beyond the limit share one entry.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     net::{IpAddr, Ipv6Addr},
     num::NonZeroU64,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicU8, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -116,6 +116,7 @@ pub(crate) struct ClientTraffic {
     host: OnceLock<String>,
     /// A bit for each of [`PROTOCOLS`].
     protocols: AtomicU8,
+    has_nfs3_mount: AtomicBool,
     counters: Usage<AtomicU64>,
     /// The time, in nanoseconds of [`Now`], by which the limits allow all its calls so far.
     paid_until: AtomicU64,
@@ -142,6 +143,17 @@ impl ClientTraffic {
         if let Credential::Sys(sys) = &caller.credential {
             self.host.get_or_init(|| String::from_utf8_lossy(&sys.machine_name).into_owned());
         }
+    }
+
+    pub(crate) fn mark_nfs3_mount(&self) {
+        if !self.has_nfs3_mount.load(Ordering::Relaxed) {
+            self.has_nfs3_mount.store(true, Ordering::Relaxed);
+        }
+    }
+
+    fn idle_ms(&self, now: Now) -> u64 {
+        let (total, sample) = (self.total(), self.sample.lock());
+        if total == sample.total { now.0.saturating_sub(sample.active_at.0) } else { 0 }
     }
 
     pub(crate) fn charge(&self, cost_ns: u64, now: Now) {
@@ -206,9 +218,9 @@ impl Traffic {
         let mut clients = self.clients.write();
         let address = if clients.len() < ADDRESSES_MAX { address } else { OTHERS };
         let new = || {
-            let (host, protocols, counters, paid_until) = Default::default();
+            let (host, protocols, has_nfs3_mount, counters, paid_until) = Default::default();
             let sample = Mutex::new(Sample { at: now, active_at: now, ..Sample::default() });
-            Arc::new(ClientTraffic { address, host, protocols, counters, paid_until, sample })
+            Arc::new(ClientTraffic { address, host, protocols, has_nfs3_mount, counters, paid_until, sample })
         };
         clients.entry(address).or_insert_with(new).clone()
     }
@@ -218,18 +230,32 @@ impl Traffic {
         self.clients.write().retain(|_, client| client.sample(now) < RETENTION_MS || Arc::strong_count(client) > 1);
     }
 
+    /// The number of addresses that have used NFSv3 and still have a connection.
+    pub fn nfs3_clients(&self) -> usize {
+        let is_counted = |client: &&Arc<ClientTraffic>| {
+            client.has_nfs3_mount.load(Ordering::Relaxed) && Arc::strong_count(client) > 1
+        };
+        self.clients.read().values().filter(is_counted).count()
+    }
+
+    /// The addresses that have made a call within this time.
+    pub(crate) fn active(&self, within_ms: u64, now: Now) -> HashSet<IpAddr> {
+        let clients = self.clients.read();
+        let active = clients.values().filter(|client| client.idle_ms(now) <= within_ms);
+        active.map(|client| client.address.to_canonical()).collect()
+    }
+
     pub fn reports(&self, now: Now) -> Vec<TrafficReport> {
         let report = |client: &Arc<ClientTraffic>| {
-            let (total, sample, bits) =
-                (client.total(), client.sample.lock(), client.protocols.load(Ordering::Relaxed));
+            let (rate, bits) = (client.sample.lock().rate, client.protocols.load(Ordering::Relaxed));
             let protocols = PROTOCOLS.iter().enumerate().filter(|(bit, _)| bits & 1 << bit != 0);
             TrafficReport {
                 address: client.address.to_canonical(),
                 host: client.host.get().cloned().unwrap_or_default(),
                 protocols: protocols.map(|(_, name)| (*name).to_owned()).collect(),
-                total,
-                rate: sample.rate,
-                idle_ms: if total == sample.total { now.0.saturating_sub(sample.active_at.0) } else { 0 },
+                total: client.total(),
+                rate,
+                idle_ms: client.idle_ms(now),
             }
         };
         self.clients.read().values().map(report).collect()

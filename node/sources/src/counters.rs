@@ -101,6 +101,8 @@ pub(crate) struct ConnectionState {
     /// In microseconds; `u64::MAX` before the first reply.
     shortest_rtt: AtomicU64,
     up: AtomicBool,
+    /// When `up` last became false, or the connection was created.
+    down_since: Mutex<std::time::Instant>,
     connections: AtomicU64,
     /// Why the last attempt to connect failed.
     error: Mutex<Option<String>>,
@@ -110,7 +112,8 @@ pub(crate) struct ConnectionState {
 impl Default for ConnectionState {
     fn default() -> Self {
         let (up, connections, error, resolver) = Default::default();
-        Self { shortest_rtt: AtomicU64::new(u64::MAX), up, connections, error, resolver }
+        let down_since = Mutex::new(std::time::Instant::now());
+        Self { shortest_rtt: AtomicU64::new(u64::MAX), up, down_since, connections, error, resolver }
     }
 }
 
@@ -123,7 +126,10 @@ impl SourceCounters {
 
 impl ConnectionState {
     pub(crate) fn set_up(&self, up: bool) {
-        self.up.store(up, Ordering::Relaxed);
+        let mut down_since = self.down_since.lock();
+        if self.up.swap(up, Ordering::Relaxed) {
+            *down_since = std::time::Instant::now();
+        }
         if up {
             *self.error.lock() = None;
         }
@@ -272,6 +278,13 @@ impl SourceCounters {
     /// Whether the source is reachable.
     pub fn is_up(&self) -> bool {
         self.connection.read().up.load(Ordering::Relaxed)
+    }
+
+    /// How long the source has been unreachable. `None` if it is reachable.
+    pub fn down_for(&self) -> Option<Duration> {
+        let connection = self.connection.read();
+        let down_since = connection.down_since.lock();
+        (!connection.up.load(Ordering::Relaxed)).then(|| down_since.elapsed())
     }
 
     pub fn set_up(&self, up: bool) {

@@ -1,5 +1,5 @@
 //! Authorises admin requests that act on the node, by their headers. Read-only requests are open to anyone who can
-//! reach the port.
+//! reach the port, unless [`super::privacy`] refuses them.
 //!
 //! Invariants:
 //!
@@ -28,6 +28,7 @@ pub struct Access(Option<Arc<Secret>>);
 struct Secret {
     key: hmac::Key,
     mac: hmac::Tag,
+    has_private_reads: bool,
 }
 
 impl fmt::Debug for Access {
@@ -42,10 +43,18 @@ impl Access {
     /// # Errors
     /// The system's random number generator failed.
     pub fn new(token: Option<&Token>) -> Result<Self, ring::error::Unspecified> {
+        Self::with_private_reads(token, false)
+    }
+
+    /// As [`Access::new`]. With `has_private_reads`, the routes that show users and paths require the token too.
+    pub(crate) fn with_private_reads(
+        token: Option<&Token>,
+        has_private_reads: bool,
+    ) -> Result<Self, ring::error::Unspecified> {
         let Some(token) = token else { return Ok(Self::default()) };
         let key = hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new())?;
         let mac = hmac::sign(&key, token.0.as_bytes());
-        Ok(Self(Some(Arc::new(Secret { key, mac }))))
+        Ok(Self(Some(Arc::new(Secret { key, mac, has_private_reads }))))
     }
 
     /// Whether a token is required.
@@ -53,12 +62,16 @@ impl Access {
         self.0.is_some()
     }
 
+    pub(super) fn has_private_reads(&self) -> bool {
+        self.0.as_ref().is_some_and(|secret| secret.has_private_reads)
+    }
+
     /// Authorises an admin action. Requires `X-Forebay: 1`, and the bearer token if one is configured. A request with
     /// an `Origin` header is accepted only with a token and from the same origin, which prevents CSRF.
     pub(super) fn authorize(&self, headers: &HeaderMap) -> Result<(), Refusal> {
         let has_header = headers.get(HEADER).is_some_and(|value| value == "1");
         let origin = headers.get(header::ORIGIN);
-        let Some(secret) = &self.0 else {
+        let Some(verdict) = self.check_token(headers) else {
             if has_header && origin.is_none() {
                 return Ok(());
             }
@@ -73,15 +86,21 @@ impl Access {
                 "admin actions require the header `X-Forebay: 1`; web pages other than this node's are refused",
             );
         }
+        verdict
+    }
+
+    /// Checks the bearer token. `None` if the node has none.
+    pub(super) fn check_token(&self, headers: &HeaderMap) -> Option<Result<(), Refusal>> {
+        let secret = self.0.as_ref()?;
         let bearer = headers.get(header::AUTHORIZATION).map(|value| value.as_bytes().strip_prefix(SCHEME.as_bytes()));
-        match bearer {
+        Some(match bearer {
             Some(Some(token)) if hmac::verify(&secret.key, token, secret.mac.as_ref()).is_ok() => Ok(()),
             None => refuse(
                 StatusCode::UNAUTHORIZED,
                 &format!("admin token required: use --admin-token-file FILE or set {ADMIN_TOKEN_VARIABLE}"),
             ),
             Some(_) => refuse(StatusCode::UNAUTHORIZED, "wrong admin token"),
-        }
+        })
     }
 
     /// As [`Access::authorize`], but without a token only callers on this machine may act.

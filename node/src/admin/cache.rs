@@ -323,8 +323,16 @@ impl JobContext {
 }
 
 fn glob(text: &str) -> Result<GlobMatcher, Refusal> {
-    let glob = GlobBuilder::new(text).literal_separator(true).build();
-    glob.map(|glob| glob.compile_matcher()).map_err(|error| Refusal(StatusCode::BAD_REQUEST, format!("match: {error}")))
+    /// As long as the longest path.
+    const GLOB_MAX: usize = 4096;
+    let refuse = |reason: &dyn std::fmt::Display| Refusal(StatusCode::BAD_REQUEST, format!("match: {reason}"));
+    if text.len() > GLOB_MAX {
+        return Err(refuse(&format!("longer than {GLOB_MAX} bytes; name the files with --files-from")));
+    }
+    let glob = GlobBuilder::new(text).literal_separator(true).build().map_err(|error| refuse(&error))?;
+    // A set reports the globs that are too complex, where a matcher panics.
+    globset::GlobSetBuilder::new().add(glob.clone()).build().map_err(|error| refuse(error.kind()))?;
+    Ok(glob.compile_matcher())
 }
 
 /// Fails with the reason if a path is in no cached export.

@@ -13,7 +13,7 @@ use axum::{
     http::{HeaderMap, StatusCode},
 };
 use forebay_cluster::rpc::Rpc as _;
-use forebay_meta::state::{FileKey, NodeId};
+use forebay_meta::state::{FileKey, NodeId, is_host_id};
 use forebay_server::{
     server::inspection::{ClientReport, StateReport},
     traffic::{TrafficReport, Usage},
@@ -40,6 +40,7 @@ const EVICT_TIMEOUT: Duration = Duration::from_secs(15);
 pub(super) struct NodeClients {
     traffic: Vec<TrafficReport>,
     clients: Vec<ClientReport>,
+    hosts: Vec<ClientReport>,
 }
 
 /// One client address, over all nodes.
@@ -55,6 +56,9 @@ pub(crate) struct ClientRow {
     pub idle_ms: u64,
     /// The NFSv4 client IDs at this address.
     pub nfs4: Vec<ClientReport>,
+    /// The NFSv3 clients with locks at this address.
+    #[serde(default)]
+    pub nlm: Vec<ClientReport>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -90,16 +94,19 @@ fn load(rate: &Usage<f64>) -> f64 {
 /// With a `limit`, only the traffic of that many of the busiest addresses.
 pub(super) fn of_node(admin: &AdminState, limit: Option<usize>) -> NodeClients {
     let mut traffic = admin.server.traffic.reports(admin.server.now());
-    let Some(limit) = limit else { return NodeClients { traffic, clients: admin.server.client_reports() } };
+    let Some(limit) = limit else {
+        return NodeClients { traffic, clients: admin.server.client_reports(), hosts: admin.server.host_reports() };
+    };
     traffic.sort_by(|one, other| load(&other.rate).total_cmp(&load(&one.rate)));
     traffic.truncate(limit);
-    NodeClients { traffic, clients: Vec::new() }
+    NodeClients { traffic, ..NodeClients::default() }
 }
 
 pub(super) fn state(admin: &AdminState, file: Option<&str>, with_opens: bool) -> Vec<StateRow> {
     let (server, node) = (&admin.server, admin.server.home().node.0);
     let file = file.map(|hex| FileKey::of_digest(u128::from_str_radix(hex, 16).unwrap_or_default()));
-    let clients: HashMap<_, _> = server.client_reports().into_iter().map(|client| (client.id, client)).collect();
+    let clients: HashMap<_, _> =
+        server.client_reports().into_iter().chain(server.host_reports()).map(|client| (client.id, client)).collect();
     let row = |state: StateReport| {
         let (name, address) = clients.get(&state.client).map(|it| (it.name.clone(), it.address)).unwrap_or_default();
         StateRow { node, name, address, state }
@@ -118,10 +125,10 @@ pub(super) async fn list(queries: &Queries, limit: Option<usize>, timeout: Durat
 fn merge(nodes: Vec<(u64, NodeClients)>) -> Vec<ClientRow> {
     let mut rows: BTreeMap<Result<IpAddr, u64>, ClientRow> = BTreeMap::new();
     let new = |address| {
-        let (host, protocols, nodes, total, rate, nfs4) = Default::default();
-        ClientRow { address, host, protocols, nodes, total, rate, idle_ms: u64::MAX, nfs4 }
+        let (host, protocols, nodes, total, rate, nfs4, nlm) = Default::default();
+        ClientRow { address, host, protocols, nodes, total, rate, idle_ms: u64::MAX, nfs4, nlm }
     };
-    for (node, NodeClients { traffic, clients }) in nodes {
+    for (node, NodeClients { traffic, clients, hosts }) in nodes {
         for report in traffic {
             let row = rows.entry(Ok(report.address)).or_insert_with(|| new(Some(report.address)));
             row.total = row.total.zip(report.total, u64::saturating_add);
@@ -131,11 +138,11 @@ fn merge(nodes: Vec<(u64, NodeClients)>) -> Vec<ClientRow> {
             row.protocols.extend(report.protocols);
             row.nodes.insert(node);
         }
-        for client in clients {
+        for client in clients.into_iter().chain(hosts) {
             let row = rows.entry(client.address.ok_or(client.id)).or_insert_with(|| new(client.address));
             row.idle_ms = row.idle_ms.min(client.idle_ms);
             row.nodes.insert(node);
-            row.nfs4.push(client);
+            if is_host_id(client.id) { &mut row.nlm } else { &mut row.nfs4 }.push(client);
         }
     }
     let mut rows: Vec<_> = rows.into_values().collect();
@@ -190,7 +197,7 @@ async fn file_key(admin: &AdminState, path: &str) -> Result<u128, Refusal> {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Eviction {
-    /// An NFSv4 client ID.
+    /// An NFSv4 client ID, or that of an NFSv3 client with locks.
     pub id: u64,
 }
 
@@ -213,9 +220,10 @@ async fn evict(queries: &Queries, id: u64) -> Result<String, Refusal> {
     let unavailable = |reason| Err(Refusal(StatusCode::SERVICE_UNAVAILABLE, reason));
     match queries.ask(node, &Query::EvictClient { id }, EVICT_TIMEOUT).await {
         Ok(Some(true)) => Ok(format!("client {id} evicted from node {node}\n")),
-        Ok(Some(false)) => {
-            unavailable(format!("client {id} is disconnected, but keeps its locks until there is a quorum"))
-        }
+        Ok(Some(false)) => unavailable(match is_host_id(id) {
+            true => format!("client {id} still has its locks; try again when there is a quorum"),
+            false => format!("client {id} is disconnected, but keeps its locks until there is a quorum"),
+        }),
         Ok(None) => Err(Refusal(StatusCode::NOT_FOUND, format!("no such client: {id}; see `forebay clients`"))),
         Err(reason) => unavailable(format!("node {node}, the client's home, does not respond: {reason}")),
     }

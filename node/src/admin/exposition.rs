@@ -48,6 +48,18 @@ pub(super) fn complete(metrics: &str) -> String {
     text
 }
 
+/// Drops the series whose label `export` or `source` has one of these values.
+pub(super) fn without_labels(metrics: String, values: &HashSet<String>) -> String {
+    if values.is_empty() {
+        return metrics;
+    }
+    let has = |line: &str, label| {
+        let value = line.split_once(label).and_then(|(_, rest)| rest.split('"').next());
+        value.is_some_and(|value| values.contains(value))
+    };
+    metrics.split_inclusive('\n').filter(|line| !has(line, "export=\"") && !has(line, "source=\"")).collect()
+}
+
 fn twins(metrics: &str) -> String {
     let mut text = String::new();
     for (released, twin, kind, factor) in TWINS {

@@ -24,6 +24,7 @@ pub mod live;
 mod membership_findings;
 pub(crate) mod nodes;
 mod peer_handler;
+mod privacy;
 pub(crate) mod problems;
 mod process_metrics;
 pub(crate) mod query;
@@ -45,7 +46,12 @@ mod token;
 pub(crate) mod upgrade;
 mod waits;
 
-use std::{collections::BTreeSet, future::IntoFuture, net::SocketAddr, sync::Arc};
+use std::{
+    collections::{BTreeSet, HashSet},
+    future::IntoFuture,
+    net::SocketAddr,
+    sync::Arc,
+};
 
 use access::Access;
 use axum::{
@@ -69,7 +75,7 @@ use crate::{
     exports::Exports,
     fleet::{Fleet, FleetStatus},
     health::Health,
-    source::network::RemoteSources,
+    source::network::{NetworkSource, RemoteSources},
 };
 pub use crate::{fleet, health};
 
@@ -193,12 +199,13 @@ pub(crate) async fn serve_with(listener: TcpListener, state: AdminState, routes:
         .route("/v1/token", post(token::handle))
         .with_state(state.clone())
         .merge(live::routes(live.clone()))
-        .merge(exports::routes(state))
+        .merge(exports::routes(state.clone()))
         .merge(cache_routes::routes(queries.clone()))
         .merge(refresh::routes(queries.clone()))
         .merge(sizing::routes(queries.clone()))
         .merge(operations)
         .merge(routes)
+        .layer(axum::middleware::from_fn_with_state(state, privacy::guard))
         .layer(axum::middleware::from_fn(audit::log));
     let service = axum::serve(listener, router.into_make_service_with_connect_info::<SocketAddr>())
         .with_graceful_shutdown({
@@ -289,15 +296,38 @@ async fn render(State(state): State<AdminState>) -> String {
         ::metrics::gauge!("forebay_delegations", "kind" => kind).set(count as f64);
     }
     ::metrics::gauge!("forebay_nfs_clients").set(clients as f64);
+    ::metrics::gauge!("forebay_nfs3_clients").set(state.server.traffic.nfs3_clients() as f64);
     ::metrics::gauge!("forebay_nfs_sessions").set(state.server.sessions.len() as f64);
     ::metrics::gauge!("forebay_nfs_grace").set(f64::from(u8::from(state.server.in_grace())));
     if let Some(backup) = &state.backup {
         backup.observe();
     }
-    let network = state.network.render() + &problems::render(&state) + &process_metrics::render(&state);
+    let unused = unused_exports(&state);
+    let network = state.network.render_where(|source| !unused.contains(&source.export))
+        + &problems::render(&state)
+        + &process_metrics::render(&state);
     let server = state.server.metrics.render() + &state.server.namespace.render_metrics();
     forebay_telemetry::recorder::flush();
-    exposition::complete(&(without_removed_peers(&state.metrics.render(), &state.server) + &server + &network))
+    let recorded = exposition::without_labels(without_removed_peers(&state.metrics.render(), &state.server), &unused);
+    exposition::complete(&(recorded + &server + &network))
+}
+
+/// The names and URLs of the exports that get no series, because there are very many and this node has not used them.
+fn unused_exports(state: &AdminState) -> HashSet<String> {
+    const EXPORTS_MAX: usize = 100;
+    let (tree, sources) = (state.server.namespace.tree(), state.network.sources());
+    if sources.len() <= EXPORTS_MAX {
+        return HashSet::new();
+    }
+    let called: HashSet<_> = tree.exports().iter().filter(|it| it.is_used()).map(|it| it.name.as_str()).collect();
+    let is_used =
+        |source: &&Arc<NetworkSource>| called.contains(&*source.export) || source.counters.snapshot().read_bytes > 0;
+    let (used, unused): (Vec<_>, Vec<_>) = sources.iter().partition(is_used);
+    let mut labels: HashSet<_> = unused.iter().flat_map(|source| [source.export.clone(), source.url.clone()]).collect();
+    for source in used {
+        labels.remove(&source.url);
+    }
+    labels
 }
 
 /// Drops the series of removed peers. The recorder cannot remove a series, and a Spot fleet has new node IDs daily.

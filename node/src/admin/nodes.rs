@@ -69,7 +69,7 @@ pub(super) fn identity(admin: &AdminState) -> Identity {
         version: env!("CARGO_PKG_VERSION").into(),
         commit: env!("FOREBAY_COMMIT").into(),
         uptime_seconds: admin.server.now().0 / 1000,
-        clients: admin.server.clients.lock().counts().0,
+        clients: admin.server.client_count(),
         cache_bytes: cache_bytes(admin),
     }
 }

@@ -3,11 +3,7 @@
 use anyhow::Context as _;
 use forebay_server::server::inspection::{ClientReport, StateKind};
 
-use super::{
-    node::{Node, fetch},
-    status::duration,
-    table,
-};
+use super::{node::Node, status::duration, table};
 use crate::admin::{
     clients::{ClientList, ClientRow, Eviction, STATE_MAX, StateList, StateRow},
     doctor::diagnose::bytes,
@@ -46,7 +42,7 @@ pub struct ClientsArguments {
 
 #[derive(Debug, clap::Subcommand)]
 enum Action {
-    /// Release an NFSv4 client's opens, locks and delegations; its programs get I/O errors on files that they had locked.
+    /// Release a client's opens, locks and delegations; its programs get I/O errors on files that they had locked.
     Evict {
         /// The client's ID, address or host name.
         client: String,
@@ -71,14 +67,15 @@ pub struct LocksArguments {
 }
 
 fn list(node: &Node) -> anyhow::Result<(ClientList, String)> {
-    let text = fetch(node.admin, "/v1/clients", TIMEOUT_SECONDS)?;
+    let text = node.get("/v1/clients", TIMEOUT_SECONDS)?;
     Ok((serde_json::from_str(&text).context("cannot decode the node's response")?, text))
 }
 
 pub fn clients(arguments: &ClientsArguments) -> anyhow::Result<()> {
     if let Some(Action::Evict { client, node }) = &arguments.action {
-        let id = find(&list(node)?.0, client)?;
-        println!("{}", node.post("/v1/clients/evict", &Eviction { id })?);
+        for id in find(&list(node)?.0, client)? {
+            println!("{}", node.post("/v1/clients/evict", &Eviction { id })?);
+        }
         return Ok(());
     }
     let (list, text) = list(&arguments.node)?;
@@ -90,18 +87,28 @@ pub fn clients(arguments: &ClientsArguments) -> anyhow::Result<()> {
     table::require_all(&list.unresponsive)
 }
 
-/// The one NFSv4 client that `name` identifies.
-fn find(list: &ClientList, name: &str) -> anyhow::Result<u64> {
+/// The IDs of the one machine that `name` identifies, which may use both NFSv4 and NFSv3.
+fn find(list: &ClientList, name: &str) -> anyhow::Result<Vec<u64>> {
     if let Ok(id) = name.parse() {
-        return Ok(id);
+        return Ok(vec![id]);
     }
-    let is_named =
-        |row: &&ClientRow| row.host == name || row.address.is_some_and(|address| name.parse() == Ok(address));
+    let is_named = |row: &&ClientRow| {
+        row.host == name
+            || row.nlm.iter().any(|host| host.name == name)
+            || row.address.is_some_and(|address| name.parse() == Ok(address))
+    };
     let rows: Vec<_> = list.clients.iter().filter(is_named).collect();
-    match &rows.iter().flat_map(|row| &row.nfs4).map(|client| client.id).collect::<Vec<_>>()[..] {
-        [id] => Ok(*id),
+    let ids = |of: fn(&ClientRow) -> &[ClientReport]| -> Vec<_> {
+        rows.iter().flat_map(|row| of(row)).map(|it| it.id).collect()
+    };
+    let (nfs4, nlm) = (ids(|row| &row.nfs4), ids(|row| &row.nlm));
+    match &[&nfs4[..], &nlm].concat()[..] {
+        [id] => Ok(vec![*id]),
+        both @ [_, _] if nfs4.len() == 1 && rows.len() == 1 => Ok(both.to_vec()),
         [] if rows.is_empty() => anyhow::bail!("no such client: {name}; see `forebay clients`"),
-        [] => anyhow::bail!("{name} has no NFSv4 state to release; to exclude it, change the export's client networks"),
+        [] => anyhow::bail!(
+            "{name} has no NFSv4 state or locks to release; to exclude it, change the export's client networks"
+        ),
         ids => anyhow::bail!("{name} matches several clients; name one of their IDs: {ids:?}"),
     }
 }
@@ -117,9 +124,9 @@ pub(super) fn render_clients(clients: &[ClientRow]) -> String {
         "ID",
     ];
     let row = |row: &ClientRow| {
-        let count = |of: fn(&ClientReport) -> usize| joined(row.nfs4.iter().map(of).reduce(|one, other| one + other));
-        let host =
-            [&row.host].into_iter().chain(row.nfs4.iter().map(|client| &client.name)).find(|name| !name.is_empty());
+        let all = || row.nfs4.iter().chain(&row.nlm);
+        let count = |of: fn(&ClientReport) -> usize| joined(all().map(of).reduce(|one, other| one + other));
+        let host = [&row.host].into_iter().chain(all().map(|client| &client.name)).find(|name| !name.is_empty());
         let [operations, read, written, waiting] = rate_cells(&row.rate);
         vec![
             joined(host),
@@ -133,7 +140,7 @@ pub(super) fn render_clients(clients: &[ClientRow]) -> String {
             duration(row.idle_ms / 1000),
             count(|client| client.opens),
             count(|client| client.locks),
-            joined(row.nfs4.iter().map(|client| client.id)),
+            joined(all().map(|client| client.id)),
         ]
     };
     table::render(&headings, clients.iter().map(row))

@@ -6,7 +6,7 @@ use futures_util::{StreamExt as _, stream};
 
 use super::serve;
 use crate::{
-    config::{Config, ExportConfig, Interop, SourceConfig, check},
+    config::{Config, ExportConfig, Interop, SourceConfig, check, machine},
     encryption,
     probe::Probe,
 };
@@ -41,6 +41,7 @@ pub fn run(Arguments::Check { offline, settings }: Arguments) -> anyhow::Result<
     let (config, interop) = settings.resolve()?;
     let mut errors = check::warnings(&config, &interop);
     check::cautions(&config).for_each(|caution| eprintln!("warning: {}", escape(&caution)));
+    errors.extend(machine::errors(&config, &interop));
     errors.extend(config.tls.as_ref().and_then(|tls| encryption::read(tls).err()).map(|error| format!("{error:#}")));
     for (key, value) in check::settings(&config, &interop) {
         println!("{key:<23} {}", escape(&value));

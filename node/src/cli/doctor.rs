@@ -1,17 +1,14 @@
 //! `forebay doctor`.
 
-use std::net::SocketAddr;
-
 use anyhow::Context as _;
 use forebay_telemetry::text::escape;
 
-use super::node::{check_status, fetch};
+use super::node::{Node, fetch};
 use crate::{
     admin::doctor::{
         Activity, ClusterDiagnosis, Diagnosis, Finding, INTERVAL, NodeActivity, NodeFinding, Severity, diagnose::bytes,
     },
     admin::sizing::{Size, Sizing},
-    config::DEFAULT_ADMIN,
 };
 
 const EXAMPLES: &str = "\
@@ -33,9 +30,8 @@ const IDLE_OPERATIONS: f64 = 1.0;
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Arguments {
-    /// The node's admin address.
-    #[arg(long, value_name = "HOST[:PORT]", default_value = DEFAULT_ADMIN, value_parser = crate::config::spelling::admin_address)]
-    admin: SocketAddr,
+    #[command(flatten)]
+    node: Node,
     /// Seconds between the two samples, 0.5 to 60.
     #[arg(long, value_name = "SECONDS", default_value_t = INTERVAL, value_parser = interval)]
     interval: f64,
@@ -54,13 +50,9 @@ fn interval(text: &str) -> Result<f64, String> {
 
 /// Requests and prints the diagnosis of a node or cluster.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    let (admin, interval) = (arguments.admin, arguments.interval);
+    let (admin, interval) = (arguments.node.admin, arguments.interval);
     let path = if arguments.cluster { "/v1/doctor/cluster" } else { "/v1/doctor" };
-    let url = format!("http://{admin}{path}?interval={interval}");
-    let response = minreq::get(&url).with_timeout(interval.ceil() as u64 + TIMEOUT_SECONDS).send();
-    let reply = response.with_context(|| format!("cannot reach a node at {admin}; is it running?"))?;
-    let text = reply.as_str()?;
-    check_status(reply.status_code, text.as_bytes())?;
+    let text = &arguments.node.get(&format!("{path}?interval={interval}"), interval.ceil() as u64 + TIMEOUT_SECONDS)?;
     let (rendered, findings): (String, Vec<Finding>) = if arguments.cluster {
         let diagnosis: ClusterDiagnosis = serde_json::from_str(text).context("cannot decode the node's response")?;
         (render_all(&diagnosis), diagnosis.findings.into_iter().map(|found| found.finding).collect())

@@ -8,7 +8,7 @@ use forebay_telemetry::text::escape;
 
 use super::{
     cache_client::{ProgressDisplay, check_failures},
-    node::{Node, fetch},
+    node::Node,
     status::duration,
     table,
 };
@@ -151,7 +151,7 @@ pub(super) fn add(node: &Node, name: &str, task: &Task) -> anyhow::Result<()> {
 }
 
 fn fetch_jobs(node: &Node) -> anyhow::Result<Vec<Job>> {
-    let text = fetch(node.admin, "/v1/jobs", TIMEOUT_SECONDS)?;
+    let text = node.get("/v1/jobs", TIMEOUT_SECONDS)?;
     Ok(serde_json::from_str::<JobList>(&text).context("cannot decode the node's response")?.jobs)
 }
 

@@ -35,7 +35,11 @@ pub fn check_status(code: i32, body: impl Read) -> anyhow::Result<()> {
 /// # Errors
 /// The node is unreachable, or the status is not 200.
 pub fn fetch(admin: SocketAddr, path: &str, seconds: u64) -> anyhow::Result<String> {
-    let response = minreq::get(format!("http://{admin}{path}")).with_timeout(seconds).send();
+    send_get(minreq::get(format!("http://{admin}{path}")).with_timeout(seconds), admin, path)
+}
+
+fn send_get(request: minreq::Request, admin: SocketAddr, path: &str) -> anyhow::Result<String> {
+    let response = request.send();
     let reply = response.with_context(|| format!("cannot reach a node at {admin}; is it running?"))?;
     anyhow::ensure!(reply.status_code != 404, "{admin} has no {path}; does it run an earlier release?");
     check_status(reply.status_code, reply.as_bytes())?;
@@ -49,7 +53,7 @@ pub(super) fn send(request: minreq::Request, admin: SocketAddr) -> anyhow::Resul
 }
 
 /// The node to contact, and its admin token.
-#[derive(Debug, clap::Args)]
+#[derive(Clone, Debug, clap::Args)]
 pub struct Node {
     /// The node's admin address.
     #[arg(long, value_name = "HOST[:PORT]", default_value = DEFAULT_ADMIN, value_parser = crate::config::spelling::admin_address)]
@@ -61,6 +65,11 @@ pub struct Node {
 }
 
 impl Node {
+    /// As [`fetch`], with the admin token if there is one.
+    pub(super) fn get(&self, path: &str, seconds: u64) -> anyhow::Result<String> {
+        send_get(self.action_request(minreq::get, path)?.with_timeout(seconds), self.admin, path)
+    }
+
     /// Sends an action with a JSON body, and returns the node's message.
     pub(super) fn post(&self, path: &str, body: &impl serde::Serialize) -> anyhow::Result<String> {
         let request = self.action_request(minreq::post, path)?.with_header("Content-Type", "application/json");

@@ -71,7 +71,7 @@ Options of cached exports (sizes such as 512MiB; times such as 500ms, 30, 5m, 2h
   Cache         readahead=SIZE, prefetch=on|off, fetch_written=on|off, quota=SIZE, ttl=TIME, metadata=SIZE,
                 atime=on|off
   Source        connections=1..16, slots=1..128, timeout=TIME, mountport=N, source_tls=off|on,
-                source_quotas=auto|none
+                source_quotas=auto|none, fail_after=never|TIME
   Discovery     discover=off|on, include=GLOB, exclude=GLOB, rescan=TIME
   Budget        budget=none|bursting:SIZE|elastic|provisioned:SIZE, budget_balance=SIZE, budget_scope=node|cluster
 
@@ -97,7 +97,7 @@ pub struct Arguments {
     #[arg(help = format!("Address for the admin API, metrics and the live page [default: {DEFAULT_ADMIN}]"))]
     #[arg(value_parser = crate::config::spelling::admin_address)]
     admin: Option<SocketAddr>,
-    /// File with the token that admin actions require; read-only requests need none [default: FOREBAY_ADMIN_TOKEN in
+    /// File with the token that admin actions require; see also --admin-reads [default: FOREBAY_ADMIN_TOKEN in
     /// the environment, else no token is required].
     #[arg(long, value_name = "FILE")]
     admin_token_file: Option<PathBuf>,
@@ -240,6 +240,9 @@ impl Arguments {
         let interop = self.interop.clone().with_cache(self.cache.clone()).resolve(interop)?;
         let config = Config::resolve(file, overrides(self.clone()))?;
         interop.check(config.listen.ip(), config.cluster.is_some())?;
+        if interop.has_private_reads && config.admin_token.is_none() {
+            return Err(ConfigError("admin_reads is `token`, but there is none; set --admin-token-file".into()));
+        }
         Ok((config, interop))
     }
 }
@@ -249,6 +252,8 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     super::log("info", arguments.log_format);
     panics::log_and_count();
     let (config, interop) = arguments.resolve()?;
+    let errors = crate::config::machine::errors(&config, &interop);
+    anyhow::ensure!(errors.is_empty(), "{}", errors.join("\n"));
     check::warnings(&config, &interop)
         .into_iter()
         .chain(check::cautions(&config))

@@ -138,6 +138,7 @@ const NETWORK_OPTIONS: &[&str] = &[
     "source_quotas=",
     "mountport=",
     "timeout=",
+    "fail_after=",
     "budget=",
     "budget_balance=",
     "budget_scope=",
@@ -195,6 +196,11 @@ impl ExportConfig {
         self.value_of("fetch_written") == Some("on")
     }
 
+    /// How long calls wait for a source that is down, if that is limited.
+    pub(crate) fn fail_after(&self) -> Option<Duration> {
+        units::duration(self.value_of("fail_after")?).ok()
+    }
+
     /// Whether `budget=` is for the whole cluster rather than for each node.
     pub(crate) fn has_cluster_budget(&self) -> bool {
         self.value_of("budget_scope") == Some("cluster")
@@ -210,6 +216,7 @@ impl ExportConfig {
             ("policy=read-mostly", Feature::ReadMostlyName),
             ("follow_clients=", Feature::ClientRules),
             ("fetch_written=", Feature::FetchWritten),
+            ("fail_after=", Feature::FailAfter),
         ];
         let has_rules = self.given.iter().any(|option| ClientRule::parse(option).is_some());
         let rules = has_rules.then_some(("NETWORK(OPTIONS)", Feature::ClientRules));
@@ -424,6 +431,8 @@ impl NetworkOptions {
             "slots" => self.slots = number(value, 1, 128)?,
             "source_tls" => self.encrypted = is_first(key, value, ["on", "off"])?,
             "prefetch" | "fetch_written" => drop(is_first(key, value, ["on", "off"])?),
+            "fail_after" if value == "never" => {}
+            "fail_after" => drop(units::duration(value)?),
             "source_quotas" => drop(is_first(key, value, ["auto", "none"])?),
             "mountport" => self.mount_port = u16::try_from(number(value, 1, 65_535)?).ok(),
             "timeout" => {

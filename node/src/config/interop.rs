@@ -13,6 +13,14 @@ pub(crate) struct InteropFlags {
     /// Address that serves only /healthz and /metrics, so that the admin port can stay on loopback [default: none].
     #[arg(long, value_name = "ADDR:PORT")]
     monitor: Option<std::net::SocketAddr>,
+    /// Whether the admin routes that show clients, users and paths need the admin token [default: open].
+    #[arg(long, value_name = "open|token")]
+    admin_reads: Option<String>,
+    /// Names or addresses of a load balancer that NFSv3 clients mount, so that they reclaim their locks after a restore
+    /// [default: none].
+    #[arg(long, value_name = "NAME,…", env = "FOREBAY_MOUNT_NAMES")]
+    #[serde(default, deserialize_with = "super::lenient::list")]
+    mount_names: Vec<String>,
     /// Most NFS operations per second for one client address on this node [default: no limit].
     #[arg(long, value_name = "N")]
     client_operations_limit: Option<NonZeroU64>,
@@ -65,6 +73,8 @@ pub(crate) enum Rebalance {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Interop {
     pub monitor: Option<std::net::SocketAddr>,
+    pub has_private_reads: bool,
+    pub mount_names: Vec<String>,
     pub client_limits: Limits,
     pub is_port_mapper_off: bool,
     pub id_domain: Option<String>,
@@ -112,6 +122,11 @@ impl InteropFlags {
             Some("off") => Rebalance::Off,
             Some(other) => return Err(invalid("rebalance", other, "auto, on or off")),
         };
+        let has_private_reads = match self.admin_reads.or(file.admin_reads).as_deref() {
+            None | Some("open") => false,
+            Some("token") => true,
+            Some(other) => return Err(invalid("admin_reads", other, "open or token")),
+        };
         let id_domain = self.id_domain.or(file.id_domain);
         if let Some(domain) =
             id_domain.as_ref().filter(|it| it.is_empty() || it.contains(|c: char| c == '@' || c.is_whitespace()))
@@ -132,6 +147,14 @@ impl InteropFlags {
                 Some(bytes.ok_or_else(|| invalid("client_bytes_limit", &text, "a size, such as 200MiB"))?);
         }
         let list = |flags: Vec<String>, file: Vec<String>| if flags.is_empty() { file } else { flags }.join(",");
+        let mount_names = list(self.mount_names, file.mount_names);
+        let mount_names: Vec<_> =
+            mount_names.split(',').map(str::trim).filter(|it| !it.is_empty()).map(Into::into).collect();
+        let is_host =
+            |name: &str| name.len() <= 255 && name.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:".contains(c));
+        if let Some(name) = mount_names.iter().map(String::as_str).find(|name| !is_host(name)) {
+            return Err(invalid("mount_names", &format!("`{name}`"), "a host name or an IP address"));
+        }
         let stores = if self.cache.is_empty() { file.cache } else { self.cache };
         if let Some((_, path)) = stores.iter().enumerate().find(|(at, path)| stores[..*at].contains(path)) {
             return Err(ConfigError(format!("cache: {} is given twice", path.display())));
@@ -143,6 +166,8 @@ impl InteropFlags {
             trusted_proxies: addresses::networks(&list(self.trusted_proxies, file.trusted_proxies))
                 .map_err(|error| ConfigError(format!("trusted_proxies: {error}")))?,
             monitor,
+            has_private_reads,
+            mount_names,
             client_limits,
             is_port_mapper_off,
             id_domain,

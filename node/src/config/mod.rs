@@ -23,6 +23,7 @@ pub(crate) mod discovery;
 mod export;
 mod interop;
 mod lenient;
+pub(crate) mod machine;
 pub(crate) mod spelling;
 pub mod text;
 mod tls;
@@ -213,6 +214,8 @@ const KEYS: &[&str] = &[
     "tls_source_key",
     "rebalance",
     "monitor",
+    "admin_reads",
+    "mount_names",
     "client_operations_limit",
     "client_bytes_limit",
     "floating_addresses",

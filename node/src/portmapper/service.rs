@@ -1,5 +1,5 @@
 //! The built-in port mapper (RFC 1833, versions 2 to 4), for machines that run no rpcbind. It knows only this node's
-//! programs, and refuses registrations.
+//! programs, and refuses registrations. Its port also serves the status monitor (NSM), which clients call over UDP.
 use std::{
     io::{self, IoSlice, IoSliceMut},
     net::{IpAddr, SocketAddr},
@@ -10,7 +10,10 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use forebay_cluster::listen::{Acceptor, bind};
 use forebay_proto::{
-    nfs3::portmap::{self, Mapping},
+    nfs3::{
+        nsm,
+        portmap::{self, Mapping},
+    },
     rpc::{AcceptStatus, Call, RecordReader, ReplyHeader, marker},
     xdr::{Opaque, Reader, Writer, Xdr, XdrError},
 };
@@ -20,6 +23,7 @@ use nix::sys::socket::{
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, Interest},
     net::{TcpListener, TcpStream, UdpSocket},
+    sync::mpsc,
     time::timeout,
 };
 use tokio_util::sync::CancellationToken;
@@ -34,6 +38,20 @@ const UNSET: u32 = 2;
 const GETPORT: u32 = 3;
 const DUMP: u32 = 4;
 const GETVERSADDR: u32 = 9;
+const GETADDRLIST: u32 = 11;
+/// `NC_TPI_CLTS` and `NC_TPI_COTS_ORD`.
+const DATAGRAMS: u32 = 1;
+const STREAM: u32 = 3;
+
+/// The address of a client, and the name and state number that it has announced.
+pub(super) type Reboot = (IpAddr, nsm::StateChange);
+
+/// What a call is answered from.
+#[derive(Clone, Debug)]
+struct Programs {
+    mappings: Vec<Mapping>,
+    reboots: mpsc::Sender<Reboot>,
+}
 
 type Text = Opaque<255>;
 
@@ -61,33 +79,35 @@ impl Service {
         udp.bind(&address.into())?;
         let mapping =
             |(program, version), protocol, port: u16| Mapping { program, version, protocol, port: port.into() };
-        let own = (2..=4).flat_map(|version| {
-            [portmap::TCP, UDP].map(|protocol| mapping((portmap::PROGRAM, version), protocol, address.port()))
-        });
+        let own = (2..=4).map(|version| (portmap::PROGRAM, version)).chain([(nsm::PROGRAM, nsm::VERSION)]);
+        let own =
+            own.flat_map(|program| [portmap::TCP, UDP].map(|protocol| mapping(program, protocol, address.port())));
         let mappings = own.chain(programs.iter().map(|program| mapping(*program, portmap::TCP, port))).collect();
         Ok(Self { tcp, udp: UdpSocket::from_std(udp.into())?, mappings })
     }
 
-    pub(super) async fn run(self, stop: CancellationToken) {
+    pub(super) async fn run(self, reboots: mpsc::Sender<Reboot>, stop: CancellationToken) {
         let Self { tcp, udp, mappings } = self;
+        let programs = Programs { mappings, reboots };
         let on_accept = |stream, _| {
-            let mappings = mappings.clone();
-            Some(async move { drop(serve_connection(stream, &mappings).await) })
+            let programs = programs.clone();
+            Some(async move { drop(serve_connection(stream, &programs).await) })
         };
         tokio::select! {
             () = ACCEPTOR.run(tcp, stop, on_accept) => {}
-            () = serve_datagrams(&udp, &mappings) => {}
+            () = serve_datagrams(&udp, &programs) => {}
         }
     }
 }
 
-async fn serve_connection(mut stream: TcpStream, mappings: &[Mapping]) -> io::Result<()> {
+async fn serve_connection(mut stream: TcpStream, programs: &Programs) -> io::Result<()> {
+    let peer = stream.peer_addr()?.ip();
     let (mut records, mut input, local) =
         (RecordReader::new(CALL_MAX as u32), BytesMut::new(), stream.local_addr()?.ip());
     loop {
         match records.next_record(&mut input).map_err(io::Error::other)? {
             Some(record) => {
-                let reply = reply(record, mappings, (local, portmap::TCP)).ok_or(io::ErrorKind::InvalidData)?;
+                let reply = reply(record, programs, peer, (local, portmap::TCP)).ok_or(io::ErrorKind::InvalidData)?;
                 timeout(IDLE_TIMEOUT, stream.write_all(&[&marker(reply.len())[..], &reply].concat())).await??;
             }
             None if timeout(IDLE_TIMEOUT, stream.read_buf(&mut input)).await?? == 0 => return Ok(()),
@@ -96,14 +116,14 @@ async fn serve_connection(mut stream: TcpStream, mappings: &[Mapping]) -> io::Re
     }
 }
 
-async fn serve_datagrams(socket: &UdpSocket, mappings: &[Mapping]) {
+async fn serve_datagrams(socket: &UdpSocket, programs: &Programs) {
     loop {
-        let _ = socket.async_io(Interest::READABLE, || answer_datagram(socket.as_raw_fd(), mappings)).await;
+        let _ = socket.async_io(Interest::READABLE, || answer_datagram(socket.as_raw_fd(), programs)).await;
     }
 }
 
 /// Replies from the address to which the call was sent, since a client's connected socket accepts no other.
-fn answer_datagram(socket: RawFd, mappings: &[Mapping]) -> io::Result<()> {
+fn answer_datagram(socket: RawFd, programs: &Programs) -> io::Result<()> {
     let (mut buffer, mut control) = ([0; CALL_MAX], nix::cmsg_space!(libc::in6_pktinfo));
     let mut slices = [IoSliceMut::new(&mut buffer)];
     let received = recvmsg::<SockaddrStorage>(socket, &mut slices, Some(&mut control), MsgFlags::empty())?;
@@ -120,25 +140,43 @@ fn answer_datagram(socket: RawFd, mappings: &[Mapping]) -> io::Result<()> {
         }
         _ => return Ok(()),
     };
+    let ipv4 = || peer.as_ref()?.as_sockaddr_in().map(|it| IpAddr::from(it.ip()));
+    let Some(sender) = ipv4().or_else(|| peer.as_ref()?.as_sockaddr_in6().map(|it| it.ip().into())) else {
+        return Ok(());
+    };
     // Send at most twice the size of the request, to limit UDP amplification with a forged source address.
-    let reply = reply(Bytes::copy_from_slice(&buffer[..length]), mappings, (local, UDP));
+    let reply = reply(Bytes::copy_from_slice(&buffer[..length]), programs, sender, (local, UDP));
     if let Some(reply) = reply.filter(|reply| reply.len() <= 2 * length) {
         let _ = sendmsg(socket, &[IoSlice::new(&reply)], &[source], MsgFlags::empty(), peer.as_ref());
     }
     Ok(())
 }
 
-/// The reply to a record that arrived at a local address over a protocol. `None` if it is not a call.
-fn reply(record: Bytes, mappings: &[Mapping], transport: (IpAddr, u32)) -> Option<Bytes> {
+/// The reply to a record that arrived at a local address over a protocol. `None` if it gets none.
+fn reply(record: Bytes, programs: &Programs, sender: IpAddr, transport: (IpAddr, u32)) -> Option<Bytes> {
     let Call { header, mut arguments } = Call::decode(Reader::new(record)).ok()?;
     let mut writer = Writer::new();
     ReplyHeader::Accepted(AcceptStatus::Success).encode(header.xid, &mut writer);
     let status = match (header.program, header.version) {
         (portmap::PROGRAM, 2..=4) => {
             let call = (header.version, header.procedure);
-            results(call, &mut arguments, mappings, transport, &mut writer).unwrap_or(AcceptStatus::GarbageArguments)
+            results(call, &mut arguments, &programs.mappings, transport, &mut writer)
+                .unwrap_or(AcceptStatus::GarbageArguments)
         }
         (portmap::PROGRAM, _) => AcceptStatus::ProgramMismatch { low: 2, high: 4 },
+        (nsm::PROGRAM, nsm::VERSION) => match nsm::Call::decode(header.procedure, &mut arguments) {
+            None => AcceptStatus::ProcedureUnavailable,
+            Some(Err(_)) => AcceptStatus::GarbageArguments,
+            Some(Ok(call)) => {
+                match call {
+                    nsm::Call::Null(()) => {}
+                    nsm::Call::Stat(_) => nsm::Reply::Stat((0, 1)).encode(&mut writer),
+                    nsm::Call::Notify(change) => programs.reboots.try_send((sender, change)).ok()?,
+                }
+                AcceptStatus::Success
+            }
+        },
+        (nsm::PROGRAM, _) => AcceptStatus::ProgramMismatch { low: nsm::VERSION, high: nsm::VERSION },
         _ => AcceptStatus::ProgramUnavailable,
     };
     let reply = if status == AcceptStatus::Success {
@@ -167,8 +205,21 @@ fn results(
             let wanted = Mapping::decode(arguments)?;
             writer.u32(port(wanted.program, wanted.protocol).unwrap_or(0));
         }
+        (4, GETADDRLIST) => {
+            let (program, _, address) = decode_query(arguments, local)?;
+            let (family, suffix) = if address.to_canonical().is_ipv4() { ("inet", "") } else { ("inet6", "6") };
+            for mapping in mappings.iter().filter(|it| (it.program, it.version) == program) {
+                let (name, semantics) = if mapping.protocol == UDP { ("udp", DATAGRAMS) } else { ("tcp", STREAM) };
+                true.encode(writer);
+                writer.opaque(universal_address(address, mapping.port).as_bytes());
+                writer.opaque(format!("{name}{suffix}").as_bytes());
+                writer.u32(semantics);
+                [family, name].iter().for_each(|text| writer.opaque(text.as_bytes()));
+            }
+            false.encode(writer);
+        }
         (_, GETPORT) | (4, GETVERSADDR) => {
-            let ((program, _version), (netid, asked)) = <((u32, u32), (Text, Text))>::decode(arguments)?;
+            let ((program, _version), netid, address) = decode_query(arguments, local)?;
             let protocol = if netid.is_empty() {
                 protocol
             } else if netid.starts_with(b"tcp") {
@@ -176,9 +227,7 @@ fn results(
             } else {
                 UDP
             };
-            // Behind a load balancer only the client knows at which address it reaches this node.
-            let asked = std::str::from_utf8(&asked).ok().and_then(|text| text.rsplitn(3, '.').nth(2)?.parse().ok());
-            let address = port(program, protocol).map(|port| universal_address(asked.unwrap_or(local), port));
+            let address = port(program, protocol).map(|port| universal_address(address, port));
             writer.opaque(address.unwrap_or_default().as_bytes());
         }
         (_, DUMP) => {
@@ -201,6 +250,14 @@ fn results(
     Ok(AcceptStatus::Success)
 }
 
+/// Decodes `rpcb` as the program with its version, the network ID, and the address to answer with.
+fn decode_query(arguments: &mut Reader, local: IpAddr) -> Result<((u32, u32), Text, IpAddr), XdrError> {
+    let (program, (netid, asked)) = <((u32, u32), (Text, Text))>::decode(arguments)?;
+    // Behind a load balancer only the client knows at which address it reaches this node.
+    let asked = std::str::from_utf8(&asked).ok().and_then(|text| text.rsplitn(3, '.').nth(2)?.parse().ok());
+    Ok((program, netid, asked.unwrap_or(local)))
+}
+
 /// RFC 5665 §5.2.3.
 fn universal_address(address: IpAddr, port: u32) -> String {
     format!("{}.{}.{}", address.to_canonical(), port >> 8, port & 0xff)
@@ -209,7 +266,10 @@ fn universal_address(address: IpAddr, port: u32) -> String {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 mod tests {
-    use forebay_proto::rpc::{CallHeader, Credential, Reply};
+    use forebay_proto::{
+        nfs3::call_record,
+        rpc::{CallHeader, Credential, Reply},
+    };
 
     use super::*;
 
@@ -226,7 +286,9 @@ mod tests {
         let service = Service::bind("127.0.0.1:0".parse().unwrap(), &[(100_003, 3)], 2049).unwrap();
         let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         client.connect(service.udp.local_addr().unwrap()).await.unwrap();
-        tokio::spawn(service.run(CancellationToken::new()));
+        let (sender, mut reboots) = mpsc::channel(1);
+        let own_port = u32::from(client.peer_addr().unwrap().port());
+        tokio::spawn(service.run(sender, CancellationToken::new()));
         let ask = async |record: Bytes| {
             client.send(&record).await.unwrap();
             let mut buffer = BytesMut::with_capacity(CALL_MAX);
@@ -243,5 +305,42 @@ mod tests {
         let text = |text: &'static str| Text::new(text).unwrap();
         let through_balancer = ((100_003_u32, 3_u32), ((text("tcp"), text("192.0.2.7.0.111")), text("")));
         assert_eq!(ask(call(4, GETPORT, &through_balancer)).await.opaque(255).unwrap(), "192.0.2.7.8.1");
+        let over_ipv6 = ((100_003_u32, 3_u32), ((text("udp6"), text("2001:db8::7.0.111")), text("")));
+        let mut list = ask(call(4, GETADDRLIST, &over_ipv6)).await;
+        let entry = Option::<((Text, Text), (u32, (Text, Text)))>::decode(&mut list).unwrap();
+        assert_eq!(entry, Some(((text("2001:db8::7.8.1"), text("tcp6")), (STREAM, (text("inet6"), text("tcp"))))));
+        assert_eq!((list.u32(), list.remaining()), (Ok(0), 0));
+        let statd = Mapping { program: nsm::PROGRAM, version: 1, protocol: UDP, port: 0 };
+        assert_eq!(ask(call(2, GETPORT, &statd)).await.u32(), Ok(own_port));
+        let change = (Opaque::new("render7").unwrap(), 5);
+        ask(call_record::<nsm::Notify>(1, &Credential::None, &change).to_bytes()).await;
+        assert_eq!(reboots.recv().await, Some((client.local_addr().unwrap().ip(), change)));
+    }
+
+    #[test]
+    fn malformed_calls_cause_no_panic() {
+        let (seed, local) = (forebay_fixtures::virtual_time::seed(), IpAddr::from([127, 0, 0, 1]));
+        println!("FOREBAY_SEED={seed}");
+        let (mut random, (reboots, mut received)) = (fastrand::Rng::with_seed(seed), mpsc::channel(1));
+        let mappings = vec![Mapping { program: nsm::PROGRAM, version: 1, protocol: UDP, port: 111 }];
+        let (programs, text) = (Programs { mappings, reboots }, Text::new("::1.0.111").unwrap());
+        let valid = [
+            call_record::<nsm::Notify>(1, &Credential::None, &(Opaque::new("render7").unwrap(), 5)).to_bytes(),
+            call_record::<nsm::Stat>(1, &Credential::None, &Opaque::new("render7").unwrap()).to_bytes(),
+            call(4, GETADDRLIST, &((nsm::PROGRAM, 1_u32), (text.clone(), text))),
+        ];
+        let mut announced = 0;
+        for record in valid.iter().cycle().take(30_000) {
+            let mut record = record.to_vec();
+            let at = random.usize(..record.len());
+            if random.bool() {
+                record.truncate(at)
+            } else {
+                record[at] = random.u8(..)
+            }
+            reply(record.into(), &programs, local, (local, UDP));
+            announced += usize::from(received.try_recv().is_ok());
+        }
+        assert!((1..10_000).contains(&announced), "{announced}");
     }
 }

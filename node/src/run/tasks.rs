@@ -64,13 +64,20 @@ impl BackgroundTasks {
         tasks.tracker.spawn(permanent("the expiry of leases", tick(server.clone(), metrics, tasks.stop.clone())));
         tasks.spawn_until_stopped(recalls::watch(server.clone()));
         tasks.spawn_until_stopped(forebay_server::ops::lock::migrate(server.clone()));
+        let floating_names = interop.floating_addresses.iter().map(ToString::to_string);
+        let (monitored, names): (_, Vec<_>) =
+            (server.clone(), interop.mount_names.iter().cloned().chain(floating_names).collect());
+        tasks.spawn_until_stopped(async move { monitored.monitor_hosts(&names).await });
         let collected = server.clone();
         tasks.spawn_until_stopped(async move { handle_collector::run(&collected.namespace).await });
         if let Some((offered, tls)) = server.encryption().cloned().zip(config.tls.clone()) {
             tasks.spawn_until_stopped(encryption::reload_on_change(offered, tls, encryption::RELOAD_INTERVAL));
         }
         if config.nfs3 && !interop.is_port_mapper_off {
-            tasks.tracker.spawn(permanent("the port mapper", portmapper::register(nfs, tasks.stop.clone())));
+            tasks.tracker.spawn(permanent(
+                "the port mapper",
+                portmapper::register(nfs, Arc::downgrade(&server), tasks.stop.clone()),
+            ));
         }
         if let Some(floating) = floating {
             tasks.tracker.spawn(permanent("floating addresses", floating.run(tasks.stop.clone())));

@@ -85,6 +85,21 @@ pub struct NetworkSource {
     has_cluster_budget: AtomicBool,
     root_check: Arc<RootCheck>,
     added: Instant,
+    pub(crate) outage: Arc<Outage>,
+}
+
+/// The option `fail_after` of an export, and the state of its source.
+#[derive(Debug)]
+pub(crate) struct Outage {
+    limit: RwLock<Option<Duration>>,
+    counters: Arc<SourceCounters>,
+}
+
+impl forebay_server::files::OutageLimit for Outage {
+    fn time_left(&self) -> Option<Duration> {
+        let limit = (*self.limit.read())?;
+        Some(limit.saturating_sub(self.counters.down_for()?))
+    }
 }
 
 impl NetworkSource {
@@ -277,6 +292,7 @@ impl RemoteSources {
         let source = Arc::new(NetworkSource {
             export: export.name.clone(),
             url: export.url.clone(),
+            outage: Arc::new(Outage { limit: RwLock::new(export.fail_after()), counters: counters.clone() }),
             metered,
             counters,
             cached,
@@ -311,6 +327,7 @@ impl RemoteSources {
         let now = &export.network;
         let before = std::mem::replace(&mut *source.options.lock(), now.clone());
         source.metered.assume_no_quotas(export.has_no_quotas());
+        *source.outage.limit.write() = export.fail_after();
         source.has_cluster_budget.store(export.has_cluster_budget(), Ordering::Relaxed);
         source.cached.reconfigure(self.cached_options(now, source.is_derived));
         source.cached.set_prefetching(export.is_prefetching());
@@ -481,10 +498,16 @@ impl RemoteSources {
 
     /// Updates the gauges, and renders the sources' counters in the Prometheus text format.
     pub fn render(&self) -> String {
+        self.render_where(|_| true)
+    }
+
+    /// As [`RemoteSources::render`], for some sources.
+    pub(crate) fn render_where(&self, is_shown: impl Fn(&NetworkSource) -> bool) -> String {
         if let Some(cache) = &self.cache {
             cache.stats();
         }
-        let sources = self.sources();
+        let mut sources = self.sources();
+        sources.retain(|source| is_shown(source));
         sources.iter().for_each(|source| source.metered.publish());
         SourceCounters::render(sources.iter().map(|source| &*source.counters))
     }

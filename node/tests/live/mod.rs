@@ -7,6 +7,7 @@ mod jobs;
 mod load;
 mod operations;
 mod page;
+mod privacy;
 mod problems;
 mod terminal;
 mod transfers;

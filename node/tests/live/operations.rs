@@ -222,6 +222,22 @@ fn configuration_is_checked_and_reloaded() {
     };
     let (is_valid, text) = check(&format!("cache = '/dev/nvme99n1'\n{}", export("/a", "/typo", "ro")));
     assert!(!is_valid && text.contains("no such block device") && text.contains("refuses the path"), "{text}");
+    let plain_file = file.display();
+    for (setting, error) in [
+        ("keytab = '/nonexistent'".to_owned(), "cannot read the keytab"),
+        (format!("cache = '{}'\ncache_size = 500", farm.home.path().display()), "cache_size is too small"),
+        (format!("cache = '{plain_file}'"), "neither a directory nor a block device"),
+        (format!("data_dir = '{plain_file}'"), "is not a directory"),
+        ("listen = '192.0.2.1:2049'".to_owned(), "does not have the address"),
+        ("monitor = '0.0.0.0:9049'".to_owned(), "both use port 9049"),
+        ("admin_reads = 'token'".to_owned(), "set --admin-token-file"),
+    ] {
+        let (is_valid, text) = check(&format!("{setting}\n{}", export("/a", "", "rw")));
+        assert!(!is_valid && text.contains(error), "{setting}: {text}");
+        let served =
+            Command::new(env!("CARGO_BIN_EXE_forebay")).args(["serve", "--config"]).arg(&file).output().unwrap();
+        assert!(!served.status.success() && output_text(&served).contains(error), "{setting}: {served:?}");
+    }
     let (is_valid, text) = check(&format!("ram_cache = '1 gb'\n{}", export("/a", "", "rw")));
     assert!(is_valid && text.contains("1.0 GiB") && text.contains("works"), "{text}");
 

@@ -18,7 +18,7 @@ use forebay_proto::{
 };
 
 use crate::{
-    common::{credential, nfs3_client::Client, ops, run, run_retrying, status},
+    common::{credential, nfs3_client::Client, ops, retry_status, run, run_retrying, status},
     farm::Farm,
 };
 
@@ -31,13 +31,27 @@ fn layout(path: &str, iomode: u32, layout_type: u32) -> Vec<Op> {
     ops::at_then(path, [Op::LayoutGet(args)])
 }
 
-/// The data servers in a layout, in order of preference.
+/// The data servers in the layout of the first stripe.
 pub async fn servers(session: &Session) -> Vec<DataServer> {
-    let replies =
-        run_retrying(session, || ops::at_then("/tree/large", [layouts::get(Stateid::ANONYMOUS, 4 << 20)])).await;
+    servers_of(session, 0).await
+}
+
+/// The distinct data servers of many stripes, including those beyond the end of the file.
+async fn stripe_owners(session: &Session) -> Vec<DataServer> {
+    let mut all = std::collections::BTreeMap::new();
+    for stripe in 0..64 {
+        all.extend(servers_of(session, stripe).await.into_iter().map(|server| (server.device, server)));
+    }
+    all.into_values().collect()
+}
+
+async fn servers_of(session: &Session, stripe: u64) -> Vec<DataServer> {
+    let get = || ops::at_then("/tree/large", [layouts::get(Stateid::ANONYMOUS, (stripe << 26) + (4 << 20))]);
+    let replies = run_retrying(session, get).await;
     let Some(OpReply::LayoutGet(reply)) = replies.last() else { panic!("{replies:?}") };
     let servers = layouts::segment(reply).unwrap_or_else(|| panic!("{reply:?}"));
-    assert_eq!((servers.offset, servers.length), (0, 64 << 20), "the layout covers one stripe");
+    assert_eq!((servers.offset, servers.length), (stripe << 26, 64 << 20), "the layout covers one stripe");
+    assert_eq!(servers.servers.len(), 1, "a client that cannot reach the nodes would wait for each mirror");
     servers.servers
 }
 
@@ -64,10 +78,10 @@ async fn layouts_direct_clients_to_stripe_owners() {
     std::fs::write(farm.home.path().join("tree/small"), "small").unwrap();
     let session = farm.client(0, "a").await;
     // A node fetches the other nodes' client addresses in the background.
-    let mut data_servers = servers(&session).await;
+    let mut data_servers = stripe_owners(&session).await;
     while data_servers.len() < 3 {
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-        data_servers = servers(&session).await;
+        data_servers = stripe_owners(&session).await;
     }
     let mut at = Vec::new();
     for server in &data_servers {
@@ -133,7 +147,7 @@ async fn layouts_direct_clients_to_stripe_owners() {
     while address_is_known(&session, &data_servers, farm.nfs(1)).await {
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
-    assert_eq!(servers(&session).await.len(), 2, "layouts omit a failed node");
+    assert_eq!(stripe_owners(&session).await.len(), 2, "layouts omit a failed node");
 }
 
 async fn address_is_known(session: &Session, layout: &[DataServer], gone: SocketAddr) -> bool {
@@ -162,11 +176,67 @@ async fn no_layout_is_granted_for_a_file_that_data_servers_cannot_read() {
     let get = |path| layout(path, IOMODE_READ, LAYOUT_TYPE);
     let device = servers(&session).await[0].device;
     assert_eq!(status(&session, get("/tree/refused")).await, Status::LayoutUnavailable);
-    for (error, expected) in [(Status::Nxio, Status::Ok), (Status::Io, Status::LayoutUnavailable)] {
-        let errors = List::new(vec![DeviceError { device, status: error, operation: 25 }]).unwrap();
-        let report = LayoutErrorArgs { offset: 0, length: 4096, stateid: Stateid::ANONYMOUS, errors };
-        assert_eq!(status(&session, ops::at_then("/tree/large", [Op::LayoutError(report)])).await, Status::Ok);
-        assert_eq!(status(&session, get("/tree/large")).await, expected, "after {error:?}");
-    }
+    report(&session, device, Status::Io).await;
+    assert_eq!(status(&session, get("/tree/large")).await, Status::LayoutUnavailable);
     assert_eq!(status(&other, get("/tree/large")).await, Status::Ok, "other clients are not affected");
+}
+
+async fn report(session: &Session, device: DeviceId, error: Status) {
+    let errors = List::new(vec![DeviceError { device, status: error, operation: 25 }]).unwrap();
+    let report = LayoutErrorArgs { offset: 0, length: 4096, stateid: Stateid::ANONYMOUS, errors };
+    assert_eq!(status(session, ops::at_then("/tree/large", [Op::LayoutError(report)])).await, Status::Ok);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn client_that_cannot_reach_a_running_node_loses_its_layouts_and_is_named() {
+    let mut farm = Farm::new(3);
+    (0..3).for_each(|node| farm.start_with(node, &["--client-address=advertised".into()]));
+    farm.wait_for_ring();
+    farm.wait_for_voters();
+    std::fs::write(farm.home.path().join("tree/large"), vec![1; SIZE]).unwrap();
+    let (firewalled, unlucky) = (farm.client(0, "firewalled").await, farm.client(0, "unlucky").await);
+    let mut devices = std::collections::HashMap::new();
+    while devices.len() < 3 {
+        for server in stripe_owners(&unlucky).await {
+            devices.insert(address(&unlucky, server.device).await, server.device);
+        }
+    }
+    let (failed, running) = (devices[&farm.nfs(1)], devices[&farm.nfs(2)]);
+    farm.kill(1);
+    report(&unlucky, failed, Status::Nxio).await;
+    report(&firewalled, running, Status::Nxio).await;
+    let problems = || farm.http_get(farm.admin(0), "/status").unwrap_or_default();
+    let expected = format!("\"`firewalled` cannot read from the pNFS data server at {}", farm.nfs(2));
+    farm.wait("the client is named", || problems().contains(&expected));
+    farm.wait_for_ring();
+    let get = || layout("/tree/large", IOMODE_READ, LAYOUT_TYPE);
+    assert_eq!(retry_status(&firewalled, get).await, Status::LayoutUnavailable);
+    assert_eq!(device(&firewalled, running, 4096).await, GetDeviceInfoReply::Err(Status::NoEnt));
+    assert_eq!(retry_status(&unlucky, get).await, Status::Ok, "a node's failure is not the client's fault");
+}
+
+/// Before 5.7, Linux's `ff_layout_check_layout` rejects a layout unless its offset is 0 and its length all ones.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kernels_that_accept_only_whole_file_layouts_get_them() {
+    let mut farm = Farm::new(1);
+    farm.start_with(0, &["--client-address=advertised".into()]);
+    farm.wait_for_ring();
+    std::fs::write(farm.home.path().join("tree/large"), vec![1; SIZE]).unwrap();
+    let session = farm.client(0, "a").await;
+    let get = |stateid| {
+        let Op::LayoutGet(args) = layouts::get(stateid, 0) else { unreachable!() };
+        Op::LayoutGet(LayoutGetArgs { length: u64::MAX, ..args })
+    };
+    let range = |replies: &[OpReply]| {
+        let Some(OpReply::LayoutGet(reply)) = replies.last() else { panic!("{replies:?}") };
+        layouts::segment(reply).map(|segment| (segment.offset, segment.length))
+    };
+    let with_open = || ops::at_then("/tree", [ops::open("o", "large", ops::READ, 0), get(Stateid::CURRENT)]);
+    let replies = run_retrying(&session, with_open).await;
+    assert_eq!(range(&replies), Some((0, 64 << 20)), "all kernels since 4.18 ask for the whole file in an OPEN");
+    let opened = super::restore::stateid(&replies);
+    assert_eq!(
+        range(&run_retrying(&session, || ops::at_then("/tree/large", [get(opened)])).await),
+        Some((0, u64::MAX))
+    );
 }

@@ -11,6 +11,7 @@ mod growth;
 mod layouts;
 mod lifecycle;
 mod lock_contention;
+mod nfs3_locks;
 mod proxies;
 mod publishing;
 mod quorum;

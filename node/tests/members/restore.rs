@@ -48,7 +48,7 @@ pub(super) async fn handle(session: &Session, path: &str) -> FileHandle {
     result.handle.clone()
 }
 
-fn restore(key: &Path, copy: &Path, to: &Path, seconds: u32) -> Output {
+pub(super) fn restore(key: &Path, copy: &Path, to: &Path, seconds: u32) -> Output {
     let (key, seconds) = (format!("--recovery-key-file={}", key.display()), format!("--reclaim-seconds={seconds}"));
     let (data, copy) = (format!("--data-dir={}", to.display()), copy.display().to_string());
     forebay(&["restore", "--cluster=farm", &key, &seconds, &data, &copy])

@@ -3,12 +3,18 @@
 use std::process::Command;
 
 use forebay_node::client::{Session, SessionOptions};
-use forebay_proto::nfs4::Status;
+use forebay_proto::{
+    nfs3,
+    nfs4::{Op, Status},
+};
 
+use super::restore::handle;
 use crate::{
     common::{
         authority::{Authority, pem},
-        ops, run_retrying,
+        credential,
+        nfs3_client::{Client, dir_op},
+        ops, retry, retry_status, run_retrying, status,
     },
     farm::Farm,
 };
@@ -90,5 +96,50 @@ fn probe_reports_in_text_and_changes_nothing_without_a_scratch_directory() {
         let row = |name: &str| report.lines().find(|line| line.starts_with(name)).unwrap_or_default();
         assert!(row("ACLs").ends_with(acls) && row("Read throughput").ends_with("/s"), "{report}");
         assert!(!report.contains("confidential") && modified() == before, "{report}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn calls_fail_once_an_outage_has_lasted_for_the_limit() {
+    let mut farm = Farm::new(0);
+    let tree = farm.home.path().join("tree");
+    std::fs::write(tree.join("file"), "content").unwrap();
+    let filer = [format!("--export=/vol=file://{},no_root_squash", tree.display())];
+    farm.start_standalone(0, &filer);
+    let export = |name, option| format!("--export=/{name}=nfs://{}/vol,no_root_squash,timeout=1s{option}", farm.nfs(0));
+    farm.start_standalone(1, &[export("soft", ",fail_after=2s"), export("hard", "")]);
+    farm.wait("the nodes", || (0..2).all(|node| farm.status(node).is_some()));
+    let (four, three) = (farm.client(1, "a").await, Client::connect(farm.nfs(1), credential(0)).await);
+    let root = three.mount("/soft").await;
+    let handles = [handle(&four, "/soft").await, handle(&four, "/hard").await];
+    let call = |export: usize, op: &Op| vec![ops::putfh(&handles[export]), op.clone()];
+    farm.kill(0);
+    let (lookup, remove) = (ops::lookup("other"), ops::remove("file"));
+    assert_eq!(retry_status(&four, || call(0, &lookup)).await, Status::Io);
+    assert_eq!(status(&four, call(0, &remove)).await, Status::Io);
+    assert_eq!(three.call::<nfs3::Lookup>(dir_op(&root, "other")).await.unwrap_err().status, nfs3::Status::Io);
+    assert_eq!(status(&four, call(1, &lookup)).await, Status::Delay);
+    farm.start_standalone(0, &filer);
+    let replies = retry(&four, &[Status::Io, Status::Delay], || call(0, &lookup)).await;
+    assert_eq!(replies.last().unwrap().status(), Status::NoEnt);
+    assert!(tree.join("file").exists(), "a mutation that has failed is not executed later");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn of_very_many_exports_only_those_in_use_have_metrics() {
+    let mut farm = Farm::new(0);
+    let export = |number| {
+        std::fs::create_dir(farm.home.path().join(format!("tree/e{number}"))).unwrap();
+        format!("--export=/e{number}={}", farm.source_url(&format!("/tree/e{number}")))
+    };
+    let exports: Vec<_> = (0..101).map(export).collect();
+    farm.start_standalone(0, &exports);
+    farm.wait("the node", || farm.status(0).is_some());
+    handle(&farm.client(0, "a").await, "/e7").await;
+    let metrics = farm.metrics(0);
+    let labelled = |label| metrics.lines().filter(move |line| line.contains(label));
+    for label in ["export=\"", "source=\""] {
+        assert!(labelled(label).count() > 0);
+        assert_eq!(labelled(label).find(|line| !line.contains("/e7\"")), None);
     }
 }

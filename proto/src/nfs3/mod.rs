@@ -1,4 +1,4 @@
-//! Types and procedures of NFSv3, MOUNT v3 (RFC 1813) and the port mapper v2 (RFC 1833).
+//! Types and procedures of NFSv3, MOUNT v3, NLM v4 (RFC 1813), NSM and the port mapper v2 (RFC 1833).
 //!
 //! Bounds are part of the types: a filehandle, for example, has at most 64 bytes. Failed results carry the attributes
 //! that the RFC returns with the error.
@@ -6,6 +6,8 @@
 pub mod acl;
 mod attributes;
 pub mod mount;
+pub mod nlm;
+pub mod nsm;
 pub mod portmap;
 mod procedure;
 mod procedures;

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ByteRangeLock, Share, StateOwner,
+    ByteRangeLock, INITIAL_POLL_MS, Share, StateOwner,
     ranges::{Difference, Piece, Pieces, Range},
 };
 
@@ -33,8 +33,6 @@ pub(super) struct Waiter {
 
 /// Maximum length of a file's queue. Further lock-owners still poll, but are not served in order.
 const WAITERS_MAX: usize = 64;
-/// The initial polling interval of a Linux client.
-const INITIAL_POLL_MS: u64 = 1_000;
 /// A waiting client polls at least every 30 s. After twice that time, it is assumed to have given up.
 const WAITER_TIMEOUT_MAX_MS: u64 = 60_000;
 
@@ -103,17 +101,17 @@ impl FileLocks {
     }
 
     /// Queues a waiter, or refreshes it without changing its position. Returns `None` if the queue is full.
+    /// `least_ms` is the shortest interval at which its client polls.
     pub(super) fn enqueue(
         &mut self,
-        owner: &StateOwner,
-        range: Range,
-        exclusive: bool,
+        &ByteRangeLock { range, exclusive, ref owner }: &ByteRangeLock,
+        least_ms: u64,
         now_ms: u64,
     ) -> Option<&Waiter> {
         let new_waiter = |number, interval_ms| Waiter { range, exclusive, number, polled_ms: now_ms, interval_ms };
         if let Some(index) = self.waiters.iter().position(|(other, _)| other == owner) {
             let (_, waiter) = &mut self.waiters[index];
-            let interval_ms = now_ms.saturating_sub(waiter.polled_ms).max(INITIAL_POLL_MS);
+            let interval_ms = now_ms.saturating_sub(waiter.polled_ms).max(least_ms);
             *waiter = new_waiter(waiter.number, interval_ms);
             return Some(&self.waiters[index].1);
         }
@@ -121,7 +119,7 @@ impl FileLocks {
             return None;
         }
         let number = self.waiters.last().map_or(0, |(_, last)| last.number + 1);
-        self.waiters.push((owner.clone(), new_waiter(number, INITIAL_POLL_MS)));
+        self.waiters.push((owner.clone(), new_waiter(number, least_ms)));
         self.waiters.last().map(|(_, waiter)| waiter)
     }
 

@@ -30,6 +30,26 @@ use serde::{Deserialize, Serialize};
 
 use super::changes::{Bytes, Changes, Damaged, Table, decode_row, key_number, number_key};
 
+/// The initial polling interval of a Linux client.
+const INITIAL_POLL_MS: u64 = 1_000;
+/// An NFSv3 client that is told to retry does so after 5 s.
+const HOST_POLL_MS: u64 = 4_500;
+
+/// Whether a client ID stands for a host. The IDs of NFSv4 clients begin with a boot epoch, which is never 0.
+pub fn is_host_id(clientid: u64) -> bool {
+    clientid >> 32 == 0
+}
+
+/// How a request takes part in the file's queue.
+#[derive(Clone, Copy)]
+struct Queueing {
+    waits: bool,
+    /// It ignores earlier waiters.
+    overtakes: bool,
+    /// The shortest interval at which its client polls.
+    poll_ms: u64,
+}
+
 /// A lock-owner or open-owner (RFC 8881 §3.3.10, `state_owner4`).
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct StateOwner {
@@ -145,7 +165,7 @@ impl Locks {
         }
     }
 
-    /// As [`Locks::lock`], for a key and its identity.
+    /// As [`Locks::lock`], for a key and its identity. A lock-owner that has a lock on the file ignores the queue.
     pub(super) fn lock_file(
         &mut self,
         (file, identity): (FileKey, FileKey),
@@ -155,7 +175,10 @@ impl Locks {
         changes: &mut Changes,
     ) -> Result<(), LockRefused> {
         self.identities.set(file, identity, changes);
-        let outcome = self.lock(file, lock, waits, now_ms, changes);
+        // A waiter may be waiting for this lock-owner, so behind it neither would ever proceed.
+        let overtakes = self.holds(file, &lock.owner);
+        let poll_ms = if is_host_id(lock.owner.clientid) { HOST_POLL_MS } else { INITIAL_POLL_MS };
+        let outcome = self.acquire(file, lock, Queueing { waits, overtakes, poll_ms }, now_ms, changes);
         self.drop_unused_identity(file, changes);
         outcome
     }
@@ -175,6 +198,45 @@ impl Locks {
     /// Whether a lock-owner holds any range of the file.
     pub fn holds(&self, file: FileKey, owner: &StateOwner) -> bool {
         self.file(file).is_some_and(|locks| locks.ranges.contains_key(owner))
+    }
+
+    /// Whether a lock-owner holds all of a range with this lock type.
+    pub fn is_held(&self, file: FileKey, lock: &ByteRangeLock) -> bool {
+        let piece = self.file(file).and_then(|locks| locks.ranges.get(&lock.owner)?.first_conflict(lock.range, true));
+        piece.is_some_and(|(first, Piece { last, exclusive })| {
+            exclusive == lock.exclusive && Range { first, last }.contains(lock.range)
+        })
+    }
+
+    /// Whether this request is in the file's queue.
+    pub fn is_queued(&self, file: FileKey, lock: &ByteRangeLock) -> bool {
+        let mut waiters = self.file(file).into_iter().flat_map(|locks| &locks.waiters);
+        waiters.any(|(owner, it)| *owner == lock.owner && (it.range, it.exclusive) == (lock.range, lock.exclusive))
+    }
+
+    /// Whether a blocking request has neither a conflicting lock nor an earlier waiter before it.
+    pub fn is_grantable(&self, file: FileKey, lock: &ByteRangeLock, now_ms: u64) -> bool {
+        let requester = self.requester(&lock.owner);
+        let earlier = || self.file(file)?.earlier_waiter(requester, lock.range, lock.exclusive, now_ms);
+        self.conflict(file, lock).is_none() && (self.holds(file, &lock.owner) || earlier().is_none())
+    }
+
+    /// Whether a client holds any range.
+    pub(super) fn holds_any(&self, clientid: u64) -> bool {
+        let from = StateOwner { clientid, name: Bytes(Vec::new()) };
+        let has_range =
+            |locks: &FileLocks| locks.ranges.range(&from..).next().is_some_and(|(it, _)| it.clientid == clientid);
+        let files = self.clients.get(&clientid).into_iter().flat_map(|client| &client.files);
+        files.filter_map(|file| self.file(*file)).any(has_range)
+    }
+
+    /// Whether a client holds or awaits anything.
+    pub fn has_client(&self, clientid: u64) -> bool {
+        self.clients.contains_key(&clientid)
+    }
+
+    pub(super) fn dequeue(&mut self, file: FileKey, owner: &StateOwner, changes: &mut Changes) {
+        self.edit(file, changes, |edit| edit.remove_waiter(owner));
     }
 
     /// Returns an open-owner's deny mode, including that reserved under its former client IDs.
@@ -220,6 +282,17 @@ impl Locks {
         now_ms: u64,
         changes: &mut Changes,
     ) -> Result<(), LockRefused> {
+        self.acquire(file, lock, Queueing { waits, overtakes: false, poll_ms: INITIAL_POLL_MS }, now_ms, changes)
+    }
+
+    fn acquire(
+        &mut self,
+        file: FileKey,
+        lock: &ByteRangeLock,
+        Queueing { waits, overtakes, poll_ms }: Queueing,
+        now_ms: u64,
+        changes: &mut Changes,
+    ) -> Result<(), LockRefused> {
         let &ByteRangeLock { range, exclusive, ref owner } = lock;
         if owner.name.0.len() > OWNER_MAX || range.first > range.last {
             return Err(LockRefused::Limit);
@@ -228,11 +301,12 @@ impl Locks {
         let (requester, conflict) = (Requester { owner, former_ids: &former_ids }, self.conflict(file, lock));
         let locks = self.files.entry(file).or_default();
         let mut edit = Edit { file, locks, changes, counts: Vec::new() };
-        let earlier_waiter = || waits.then(|| edit.locks.earlier_waiter(requester, range, exclusive, now_ms)).flatten();
+        let earlier_waiter =
+            || (waits && !overtakes).then(|| edit.locks.earlier_waiter(requester, range, exclusive, now_ms)).flatten();
         let outcome = match conflict.or_else(earlier_waiter) {
             Some(held) => {
                 if waits {
-                    edit.enqueue(owner, range, exclusive, now_ms, capacity.is_ok());
+                    edit.enqueue(lock, poll_ms, now_ms, capacity.is_ok());
                 }
                 Err(LockRefused::Held(held))
             }
@@ -344,7 +418,7 @@ impl Locks {
         }
     }
 
-    fn files_of(&self, clientid: u64) -> Vec<FileKey> {
+    pub(super) fn files_of(&self, clientid: u64) -> Vec<FileKey> {
         self.clients.get(&clientid).map_or_else(Vec::new, |client| client.files.iter().copied().collect())
     }
 
@@ -473,7 +547,8 @@ impl Edit<'_> {
     }
 
     /// Queues a waiter and drops those that have stopped polling.
-    fn enqueue(&mut self, owner: &StateOwner, range: Range, exclusive: bool, now_ms: u64, has_room: bool) {
+    fn enqueue(&mut self, lock: &ByteRangeLock, poll_ms: u64, now_ms: u64, has_room: bool) {
+        let owner = &lock.owner;
         for expired in self.locks.expired_waiters(owner, now_ms) {
             self.remove_waiter(&expired);
         }
@@ -481,7 +556,7 @@ impl Edit<'_> {
         if !has_room && !self.locks.is_waiting(owner) {
             return;
         }
-        let waiter = self.locks.enqueue(owner, range, exclusive, now_ms).cloned();
+        let waiter = self.locks.enqueue(lock, poll_ms, now_ms).cloned();
         if waiter.is_some() {
             self.put(Kind::Waiter, 0, owner, waiter.as_ref());
             self.counts.push((owner.clientid, self.locks.waiters.len().cast_signed() - before.cast_signed()));

@@ -112,6 +112,13 @@ impl Devices {
         self.addresses.read().get(&incarnation).copied().flatten()
     }
 
+    /// Returns a device's address if its node is serving and responds now.
+    pub(crate) async fn address_if_running(&self, device: &DeviceId) -> Option<SocketAddr> {
+        let node = NodeId(u64::from_be_bytes(*device.first_chunk()?));
+        self.device(node).filter(|current| current == device)?;
+        if node == self.me.node { self.own } else { rpc::call(&*self.control, node, &AddressRequest).await.ok()? }
+    }
+
     /// Fetches the addresses of new nodes. Returns whether all serving nodes have responded.
     async fn refresh(&self) -> bool {
         let (ring, nodes): (u64, HashSet<Incarnation>) = self.metadata.read(|state| {

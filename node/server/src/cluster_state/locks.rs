@@ -90,6 +90,27 @@ fn to_conflict(lock: &state::ByteRangeLock) -> LockConflict {
     LockConflict { range: lock.range, write: lock.exclusive, owner: Arc::new(owner) }
 }
 
+/// Whether no lock in this node's replica conflicts with a range.
+pub(crate) fn is_free(store: &MetadataStore, file: StateKey, owner: &LockOwner, range: Range, write: bool) -> bool {
+    let requested = lock(owner, range, write);
+    store.read(|state| state.locks.conflict(key(file), &requested).is_none())
+}
+
+/// A conflicting lock in this node's replica. That of a standalone node has only the locks of NFSv3 clients.
+pub(crate) fn stored_conflict(store: &MetadataStore, requested: Requested<'_>) -> Option<LockConflict> {
+    let (file, wanted) = (key(requested.key), lock(requested.owner, requested.range, requested.write));
+    store.read(|state| state.locks.conflict_in_file(file, Some(requested.identity), &wanted)).as_ref().map(to_conflict)
+}
+
+/// Whether an NFSv3 client has a lock on a file or may reclaim one, according to this node's replica.
+pub(crate) fn is_locked_by_host(store: &MetadataStore, file: StateKey) -> bool {
+    store.read(|state| {
+        // The locks are ordered by client ID, and those of hosts are the lowest.
+        let first = state.locks.file(key(file)).and_then(|locks| locks.ranges().next());
+        first.is_some_and(|lock| state::is_host_id(lock.owner.clientid)) || state.hosts().awaits_reclaims()
+    })
+}
+
 impl SharedLocks {
     async fn propose(&self, locking: Locking) -> Result<Reply, Refusal> {
         self.propose_for(locking.clientid(), Command::AtHome { home: self.home, locking }).await
@@ -254,8 +275,7 @@ impl SharedLocks {
 
     /// Whether no lock conflicts with a range, according to this node's replica.
     pub fn is_free(&self, file: StateKey, lock_owner: &LockOwner, range: Range, write: bool) -> bool {
-        let requested = lock(lock_owner, range, write);
-        self.metadata.read(|state| state.locks.conflict(key(file), &requested).is_none())
+        is_free(&self.metadata, file, lock_owner, range, write)
     }
 
     /// Returns a client whose share reservation in this node's replica forbids this open. Call it under the table's

@@ -198,6 +198,13 @@ pub struct Export {
     /// The table of the namespace that serves the export.
     pub(crate) names: std::sync::OnceLock<Arc<super::name_table::NameTable>>,
     refusal_logged: Arc<parking_lot::Mutex<Option<std::time::Instant>>>,
+    outage: Option<Arc<dyn OutageLimit>>,
+}
+
+/// Limits how long calls wait for a source that is down.
+pub trait OutageLimit: std::fmt::Debug + Send + Sync {
+    /// The time until calls fail. `None` if the source is up, or if calls wait for as long as it takes.
+    fn time_left(&self) -> Option<std::time::Duration>;
 }
 
 impl ExportId {
@@ -220,6 +227,7 @@ impl Export {
             volume: volume.into(),
             metrics: Arc::default(),
             names: Default::default(),
+            outage: None,
             refusal_logged: Arc::default(),
         }
     }
@@ -237,8 +245,25 @@ impl Export {
             volume,
             metrics: self.metrics.clone(),
             names: self.names.clone(),
+            outage: self.outage.clone(),
             refusal_logged: Arc::default(),
         }
+    }
+
+    /// Must precede [`Export::with_client_rules`].
+    #[must_use]
+    pub fn with_outage_limit(self, outage: Option<Arc<dyn OutageLimit>>) -> Self {
+        Self { outage, ..self }
+    }
+
+    /// The result of a call that needs the source, during an outage with a limit.
+    pub(crate) fn outage_status(&self) -> Option<Status> {
+        self.outage.as_ref()?.time_left().map(|left| if left.is_zero() { Status::Io } else { Status::Delay })
+    }
+
+    /// Whether a client has made a call for it at this node.
+    pub fn is_used(&self) -> bool {
+        self.metrics.is_used()
     }
 
     /// Gives client networks options of their own. The first of `rules` whose networks include a client applies.

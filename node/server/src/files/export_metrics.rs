@@ -19,6 +19,10 @@ pub(crate) struct ExportMetrics {
 }
 
 impl ExportMetrics {
+    pub(super) fn is_used(&self) -> bool {
+        self.calls.get().is_some()
+    }
+
     pub(crate) fn record(&self, duration: Duration, has_failed: bool, written_bytes: u64) {
         self.calls.get_or_init(Histogram::default).record(duration);
         for (counter, amount) in [(&self.errors, u64::from(has_failed)), (&self.written_bytes, written_bytes)] {

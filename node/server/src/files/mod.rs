@@ -20,7 +20,7 @@ pub(crate) mod opened;
 pub mod security;
 pub mod tree;
 
-pub use export::{Caller, Delegations, Export, ExportId, ExportOptions, HIDDEN_DIRECTORY, Squash};
+pub use export::{Caller, Delegations, Export, ExportId, ExportOptions, HIDDEN_DIRECTORY, OutageLimit, Squash};
 pub use namespace::{Namespace, Node};
 pub use object::ExportObject;
 

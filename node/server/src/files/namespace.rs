@@ -418,6 +418,16 @@ impl Namespace {
         self.resolve_parsed(self.codec.decode(handle)?, caller).await
     }
 
+    /// As [`Namespace::resolve`], but applies the export's `fail_after` to a delay.
+    pub(crate) async fn resolve_for_client(&self, handle: &Bytes, caller: &Caller) -> Result<Node, Status> {
+        let outage_status = || match self.codec.decode(handle).ok()? {
+            Parsed::Inline(index, _) | Parsed::Table(index, _) => self.cached_fsid(index)?.0.outage_status(),
+            Parsed::Pseudo(_) => None,
+        };
+        let resolved = self.resolve(handle, caller).await;
+        resolved.map_err(|status| (status == Status::Delay).then(outage_status).flatten().unwrap_or(status))
+    }
+
     async fn resolve_parsed(&self, parsed: Parsed, caller: &Caller) -> Result<Node, Status> {
         match parsed {
             Parsed::Pseudo(id) => self.pseudo(id),

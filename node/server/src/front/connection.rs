@@ -76,7 +76,8 @@ pub async fn serve(server: Arc<Server>, stream: TcpStream, peer: std::net::Socke
     let (callbacks, callback_queue) = Callbacks::new();
     let relay = Relay::new(peer.ip(), callbacks.clone());
     relay.load.term.get_or_init(|| server.mutations.lease.term());
-    let endpoint = stream.local_addr().ok().and_then(|local| server.endpoints.find(local.ip()));
+    let local = stream.local_addr().ok().map(|local| *relay.load.local.get_or_init(|| local.ip()));
+    let endpoint = local.and_then(|local| server.endpoints.find(local));
     // Behind a proxy, `peer` is not the other end of the socket.
     let floating = endpoint.map(|endpoint| relay.load.endpoint.get_or_init(|| endpoint)).zip(stream.peer_addr().ok());
     let mut connection = Connection {

@@ -65,6 +65,9 @@ pub async fn run(cx: &mut Context<'_>, op: Op) -> OpReply {
         }
     };
     ops::recalls::check_space(cx, reply.status());
+    if reply.status() == Status::Delay && cx.delay_status() == Status::Io {
+        return OpReply::failed(number, Status::Io);
+    }
     // A mutation's STALE may be about the saved filehandle.
     if reply.status() == Status::Stale && !is_mutation && ops::recalls::recall_vanished(cx, put.as_ref()) {
         return OpReply::failed(number, Status::Delay);

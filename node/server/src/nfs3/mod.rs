@@ -1,6 +1,6 @@
 //! NFSv3 and MOUNT (RFC 1813), implemented by converting calls to the NFSv4 operations in [`crate::ops`].
 //!
-//! NLM refuses all locks, so clients lock locally (`nolock`). Invariants: any node answers any call. A retransmitted
+//! The lock manager is in [`nlm`]. Invariants: any node answers any call. A retransmitted
 //! mutation does not fail because it was already executed, whichever node receives it.
 
 mod acl;
@@ -84,7 +84,7 @@ pub(crate) async fn handle_on(
     call: rpc::Call,
 ) -> Option<Encoded> {
     if call.header.program == nlm::PROGRAM {
-        return Some(nlm::reply(call));
+        return Box::pin(nlm::handle(server, sender, origin, call)).await;
     }
     let rpc::Call { mut header, mut arguments } = call;
     let xid = header.xid;
@@ -286,7 +286,12 @@ async fn procedure(cx: &mut Context<'_>, call: &Call) -> (Reply, Status) {
     /// Wraps a procedure's results as a reply with its status. Both versions number the statuses alike.
     macro_rules! with_status {
         ($name:ident, $results:expr) => {{
-            let results = $results;
+            let mut results = $results;
+            if let Err(failed) = &mut results
+                && failed.status == nfs3::Status::Jukebox
+            {
+                failed.status = convert::status(cx.delay_status());
+            }
             let status = Status::from(results.status().number());
             (Reply::$name(results), status)
         }};

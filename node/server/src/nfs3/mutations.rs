@@ -22,6 +22,7 @@ use forebay_vfs::FileKind;
 
 use super::{
     convert,
+    nlm::monitor::check_write,
     object::{attributes_of, failed, handle, resolve_as, wcc},
 };
 use crate::{
@@ -52,6 +53,9 @@ pub async fn set_attr(cx: &mut Context<'_>, args: &SetAttrArgs) -> Outcome<WccDa
 }
 
 async fn set(cx: &Context<'_>, node: &Node, args: &SetAttrArgs) -> Result<(), Status> {
+    if args.attributes.size.is_some() {
+        check_write(cx).await?;
+    }
     if let Some(guard) = args.guard
         && attributes_of(cx, node).await?.changed != guard
     {
@@ -81,6 +85,7 @@ pub async fn write(cx: &mut Context<'_>, args: &WriteArgs) -> Outcome<WriteOk, W
 }
 
 async fn write_data(cx: &Context<'_>, args: &WriteArgs) -> Result<four::write::WriteOk, Status> {
+    check_write(cx).await?;
     let (mut data, count) = (args.data.as_bytes().clone(), args.count as usize);
     if data.len() < count {
         return Err(Status::Inval);

@@ -19,7 +19,7 @@ pub async fn resolve(cx: &mut Context<'_>, handle: &FileHandle) -> Result<Node, 
 
 /// As [`resolve`]. `is_mutation`: the call waits through an outage of the source.
 pub async fn resolve_as(cx: &mut Context<'_>, handle: &FileHandle, is_mutation: bool) -> Result<Node, Status> {
-    let node = cx.server.namespace.resolve(handle.as_bytes(), cx.caller).await?;
+    let node = cx.server.namespace.resolve_for_client(handle.as_bytes(), cx.caller).await?;
     check_export(&node)?;
     cx.set_current(node.clone());
     admission::admit(cx, is_mutation).await?;

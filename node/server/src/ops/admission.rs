@@ -23,6 +23,10 @@ fn remote_export(cx: &Context<'_>) -> Option<Arc<Export>> {
 /// Counts the call against its export's share of the session and connection, once per call. Local sources are exempt.
 pub(crate) async fn admit(cx: &mut Context<'_>, is_mutation: bool) -> Result<(), Status> {
     let Some(export) = remote_export(cx) else { return Ok(()) };
+    // A mutation that is sent waits until its outcome is known, beyond any limit.
+    if let Some(status) = is_mutation.then(|| export.outage_status()).flatten() {
+        return Err(status);
+    }
     let Some(admission) = &mut cx.admission else { return Ok(()) };
     let slots = cx.session.as_ref().map(|session| (&session.slot_pool, session.fore.max_requests as usize));
     admission.acquire((&export, &cx.server.memory), slots, is_mutation).await

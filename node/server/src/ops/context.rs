@@ -129,6 +129,11 @@ impl<'a> Context<'a> {
         }
     }
 
+    /// The result of an operation that cannot succeed yet: DELAY, or IO once the export's `fail_after` has passed.
+    pub(crate) fn delay_status(&self) -> Status {
+        self.file().ok().and_then(|node| node.export.outage_status()).unwrap_or(Status::Delay)
+    }
+
     /// The current filehandle, if it is a directory.
     pub fn directory(&self) -> Result<&Node, Status> {
         directory_of(self.current()?)
@@ -253,6 +258,10 @@ impl<'a> Context<'a> {
         let limits = self.server.traffic.limits();
         self.with_traffic(|traffic| {
             traffic.add(self.caller, minor_version, usage);
+            // A READ at a data server has no current filehandle.
+            if minor_version == 0 && self.current.is_some() {
+                traffic.mark_nfs3_mount();
+            }
             if let Some(limits) = limits {
                 traffic.charge(limits.cost(&usage), self.server.now());
             }

@@ -18,7 +18,7 @@ use super::{Context, recalls};
 #[doc(hidden)]
 pub use crate::compat::delegations::*;
 use crate::{
-    cluster_state::delegations,
+    cluster_state::{delegations, locks::is_locked_by_host},
     files::{Delegations, Export, ExportObject, Node},
     server::Server,
     state::{
@@ -266,7 +266,11 @@ fn grant(
     let (client, user, node) = (session.client.id, user.clone(), node.clone());
     let Terms { kind, space_limit: ahead, delegates_times: keeps_times } = terms;
     let request = DelegationRequest { client, user, node, kind, ahead, keeps_times, change };
-    let granted = cx.server.files.of(key).delegate(key, request, cx.server.now());
+    let granted = match cx.server.files.of(key) {
+        // The table is locked, so a host's lock is either seen here, or its request sees this delegation.
+        _ if is_locked_by_host(&cx.server.plane, key) => Err(NoDelegation::Contention(false)),
+        mut table => table.delegate(key, request, cx.server.now()),
+    };
     if matches!(granted, Err(NoDelegation::Resource(_))) {
         recalls::recall_oldest(cx.server, client, key);
     }

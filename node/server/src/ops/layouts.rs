@@ -9,7 +9,7 @@ use forebay_proto::{
     cluster::STRIPE_BYTES,
     limits::IO_MAX,
     nfs4::{
-        Bitmap, Stateid, Status,
+        Bitmap, OpNumber, Stateid, Status,
         callback::{CallbackOp, CbLayoutRecallArgs, LayoutRecallWhat},
         flex_files::{
             DataServer, DeviceError, DeviceVersion, FlexDevice, FlexLayout, IOMODE_ANY, IOMODE_READ, IOMODE_RW,
@@ -40,8 +40,7 @@ use crate::{
 
 /// Smaller files get no layout and are read through the home node.
 pub(super) const FILE_SIZE_MIN: u64 = attributes::SMALLEST_LAYOUT;
-/// Equal for all mirrors, because Linux keeps only the first value that it got for each device. Among equal mirrors it
-/// reads from the first.
+/// Ranks mirrors, of which a layout has one.
 const EFFICIENCY: u32 = 1;
 /// The retry interval of layout recalls.
 const RECALL_RETRY: Duration = Duration::from_millis(500);
@@ -91,8 +90,9 @@ async fn layout(cx: &Context<'_>, args: &LayoutGetArgs) -> Result<LayoutGetOk, S
     if attrs.uid == forebay_vfs::UNKNOWN_ID || !node.volume().access(&owner, &node.file).await?.read {
         return Err(Status::LayoutUnavailable);
     }
+    // A client that cannot reach the nodes would wait a minute for each mirror, so there is only one.
     let holders = node.volume().data_holders(&*node.file, args.offset);
-    let reachable = holders.into_iter().filter_map(|holder| devices.device(holder));
+    let reachable = holders.into_iter().filter_map(|holder| devices.device(holder)).take(1);
     let (handle, stateid) = (cx.server.namespace.read_capability(node)?, stateid(cx, cx.client()?, node));
     cx.server.namespace.node_registered(cx.current()?).await?;
     // The client reads as the file's owner, because it sends no supplementary groups to a data server.
@@ -111,10 +111,16 @@ async fn layout(cx: &Context<'_>, args: &LayoutGetArgs) -> Result<LayoutGetOk, S
     let mirrors = List::new(mirrors).ok_or(Status::ServerFault)?;
     let body = FlexLayout { stripe_unit: 0, mirrors, flags: 0, statistics_hint: 0 }.to_bytes();
     let content = LayoutContent { layout_type: LAYOUT_TYPE, body: Opaque::new(body).ok_or(Status::ServerFault)? };
-    let layout =
-        Layout { offset: args.offset - args.offset % STRIPE_BYTES, length: STRIPE_BYTES, iomode: IOMODE_READ, content };
+    let length = if wants_whole_file(args) { u64::MAX } else { STRIPE_BYTES };
+    let layout = Layout { offset: args.offset - args.offset % STRIPE_BYTES, length, iomode: IOMODE_READ, content };
     cx.server.metrics.layouts.increment(1);
     Ok(LayoutGetOk { return_on_close: false, stateid, layouts: List::new(vec![layout]).ok_or(Status::ServerFault)? })
+}
+
+/// Linux before 5.7 rejects a layout of less than the whole file, and always asks for that. Later versions ask for it
+/// only together with an OPEN, whose stateid is then the current one.
+fn wants_whole_file(args: &LayoutGetArgs) -> bool {
+    (args.offset, args.length) == (0, u64::MAX) && args.stateid != Stateid::CURRENT
 }
 
 /// GETDEVICEINFO: returns a node's address.
@@ -122,7 +128,9 @@ pub fn device_info(cx: &Context<'_>, args: &GetDeviceInfoArgs) -> GetDeviceInfoR
     if args.layout_type != LAYOUT_TYPE {
         return GetDeviceInfoReply::Err(Status::UnknownLayoutType);
     }
-    let address = cx.server.devices().and_then(|devices| devices.address(&args.device));
+    // The layouts that such a client still has must not make it wait for another data server.
+    let is_refused = cx.client().is_ok_and(|client| client.failed_data_server(cx.server.now()).is_some());
+    let address = cx.server.devices().filter(|_| !is_refused).and_then(|devices| devices.address(&args.device));
     let Some(body) = address.and_then(device) else { return GetDeviceInfoReply::Err(Status::NoEnt) };
     // The layout type and the length precede the body.
     let size = u32::try_from(body.len() + 8).unwrap_or(u32::MAX);
@@ -162,8 +170,12 @@ pub fn error(cx: &Context<'_>, args: &LayoutErrorArgs) -> Result<(), Status> {
 }
 
 fn record_errors(cx: &Context<'_>, errors: &[DeviceError]) {
-    // An unreachable data server is replaced when the ring changes. Any other error would recur, and Linux would
-    // request layouts for ever instead of reading through this node.
+    if let (Ok(client), Some(error)) = (cx.client(), errors.iter().find(|error| error.status == Status::Nxio))
+        && client.failed_data_server(cx.server.now()).is_none()
+    {
+        tokio::spawn(check_data_server(cx.server.clone(), client.clone(), error.clone()));
+    }
+    // Any other error would recur, and Linux would request layouts for ever instead of reading through this node.
     if errors.iter().any(|error| error.status != Status::Nxio)
         && let (Ok(client), Ok(node)) = (cx.client(), cx.file())
     {
@@ -175,6 +187,17 @@ fn record_errors(cx: &Context<'_>, errors: &[DeviceError]) {
         let client = cx.caller.address;
         tracing::debug!(%client, count, "client reported errors for pNFS reads");
     }
+}
+
+/// A data server that has failed is replaced when the ring changes. If it is running, the client's path is at fault.
+async fn check_data_server(server: Arc<Server>, client: Arc<ClientShared>, error: DeviceError) -> Option<()> {
+    let data_server = server.devices()?.address_if_running(&error.device).await?;
+    // Linux reports a failed connection as an error of no operation.
+    let cannot_connect = error.operation != OpNumber::Read as u32;
+    let minutes = client.data_server_failed(data_server, cannot_connect, server.now())? / 60_000;
+    let name = server.clients.lock().name(client.id);
+    tracing::warn!(client = client.id.0, name, %data_server, minutes, "client cannot read from a data server; it gets no layouts");
+    Some(())
 }
 
 /// Recalls all layouts after each ring change, since clients would otherwise wait for data servers that are gone.

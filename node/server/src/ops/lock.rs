@@ -9,7 +9,7 @@ use forebay_proto::nfs4::{
 
 use super::{Context, EXPIRY_TRIES, break_delegation, lock_notify, regular};
 use crate::{
-    cluster_state::locks::{Refusal, SharedLocks},
+    cluster_state::locks::{Refusal, SharedLocks, stored_conflict},
     files::ExportObject,
     server::Server,
     state::{
@@ -95,6 +95,9 @@ async fn lock(cx: &mut Context<'_>, args: &LockArgs) -> Result<Stateid, Refused>
     };
     cx.adopt_stateid(node, &cx.real_stateid(stateid)?)?;
     recovery::check_grace(&client, args.reclaim, cx.server.in_grace_for(&client, false))?;
+    if !args.reclaim && cx.server.awaits_hosts() {
+        return Err(Status::Grace.into());
+    }
     let shared = lock_in_cluster(cx, args, key, range).await?;
     let owner = shared.as_ref().map(|(_, owner)| owner.clone());
     let locked = lock_locally(cx, args, key, range, owner.as_deref()).await;
@@ -185,15 +188,19 @@ async fn lock_locally(
         }
     };
     let requested = Requested { key, identity: cx.file()?.identity(), owner: &owner, range, write };
+    let _turn = cx.server.lock_turn(requested.identity).await;
     for _ in 0..EXPIRY_TRIES {
-        let result = cx.server.files.lock_unless_aliased(requested, granted_to.is_some(), |files| {
-            if let Some(owner) = granted_to {
-                files.drop_conflicting(key, owner, range, write);
-            }
-            match &args.locker {
-                Locker::New(_) => files.lock_new(key, &stateid, (*owner).clone(), range, write),
-                Locker::Existing(_) => files.lock_more(key, client.id, &stateid, range, write),
-            }
+        let of_host = granted_to.is_none().then(|| stored_conflict(&cx.server.plane, requested)).flatten();
+        let result = of_host.map_or(Ok(()), Err).and_then(|()| {
+            cx.server.files.lock_unless_aliased(requested, granted_to.is_some(), |files| {
+                if let Some(owner) = granted_to {
+                    files.drop_conflicting(key, owner, range, write);
+                }
+                match &args.locker {
+                    Locker::New(_) => files.lock_new(key, &stateid, (*owner).clone(), range, write),
+                    Locker::Existing(_) => files.lock_more(key, client.id, &stateid, range, write),
+                }
+            })
         });
         let result = result.unwrap_or_else(|held| Err(Conflict::Held(held.owner.client, Denied::Lock(held))));
         match result {
@@ -215,7 +222,7 @@ async fn lock_locally(
 
 /// Returns a file's identity, and gives it to the locks that the same filehandle has in other exports. They may predate
 /// cluster version 3, and their holder's node may never have seen the file, if the client has failed over since.
-pub(super) async fn identify(
+pub(crate) async fn identify(
     cx: &Context<'_>,
     shared: &SharedLocks,
     node: &ExportObject,

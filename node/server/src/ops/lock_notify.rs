@@ -15,7 +15,7 @@ use forebay_proto::nfs4::{
 use forebay_telemetry::panics::permanent;
 use tokio::{sync::mpsc, time::Instant};
 
-use crate::{server::Server, state::waiting::Waiter};
+use crate::{cluster_state::locks, server::Server, state::waiting::Waiter};
 
 /// The polling interval for awaited locks. Polling is needed because another node may release them.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -26,8 +26,7 @@ const WAITERS_MAX: usize = 4096;
 
 fn is_free(waiter: &Waiter, server: &Server) -> bool {
     let local = server.files.of(waiter.key).test_lock(waiter.key, &waiter.owner, waiter.range, waiter.write);
-    let shared = server.shared_locks();
-    local.is_none() && shared.is_none_or(|shared| shared.is_free(waiter.key, &waiter.owner, waiter.range, waiter.write))
+    local.is_none() && locks::is_free(&server.plane, waiter.key, &waiter.owner, waiter.range, waiter.write)
 }
 
 async fn notify(waiter: Waiter) {

@@ -6,9 +6,12 @@ use forebay_proto::nfs4::{
 };
 
 use super::{Context, EXPIRY_TRIES, regular};
-use crate::state::{
-    files::Requested,
-    locks::{LockConflict, LockOwner, Range},
+use crate::{
+    cluster_state::locks::stored_conflict,
+    state::{
+        files::Requested,
+        locks::{LockConflict, LockOwner, Range},
+    },
 };
 
 pub async fn run(cx: &Context<'_>, args: &LockTArgs) -> LockReply<()> {
@@ -22,7 +25,7 @@ pub async fn run(cx: &Context<'_>, args: &LockTArgs) -> LockReply<()> {
 async fn test(cx: &Context<'_>, args: &LockTArgs) -> Result<Option<LockConflict>, Status> {
     let range = Range::from_wire(args.offset, args.length)?;
     let node = regular(cx.file()?)?;
-    if cx.server.in_grace_for(cx.client()?, false) {
+    if cx.server.in_grace_for(cx.client()?, false) || cx.server.awaits_hosts() {
         return Err(Status::Grace);
     }
     let owner = LockOwner { client: cx.client()?.id, owner: args.owner.owner.as_bytes().clone() };
@@ -40,7 +43,8 @@ async fn test(cx: &Context<'_>, args: &LockTArgs) -> Result<Option<LockConflict>
         return Err(Status::Delay);
     }
     loop {
-        let conflict = cx.server.files.conflict_in_file(requested);
+        let conflict =
+            cx.server.files.conflict_in_file(requested).or_else(|| stored_conflict(&cx.server.plane, requested));
         match conflict {
             Some(conflict) if cx.server.expire_if_due(conflict.owner.client).await => {}
             other => return Ok(other),

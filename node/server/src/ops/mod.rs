@@ -74,7 +74,7 @@ pub(crate) fn wall_clock() -> Time {
 }
 
 /// Maximum number of attempts at an open or lock. Each attempt can free one conflicting client whose lease expired.
-const EXPIRY_TRIES: usize = 64;
+pub(crate) const EXPIRY_TRIES: usize = 64;
 
 /// Syncs mutated names and attributes to disk, if the export requires it. Data is synced by COMMIT.
 pub(crate) async fn sync_mutated<const N: usize>(cx: &Context<'_>, changed: [&ExportObject; N]) -> Result<(), Status> {

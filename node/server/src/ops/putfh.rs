@@ -10,7 +10,7 @@ pub(crate) fn run_now(cx: &mut Context<'_>, args: &PutFhArgs) -> FastResult<()> 
 }
 
 pub async fn run(cx: &mut Context<'_>, args: &PutFhArgs) -> Result<(), Status> {
-    let node = cx.server.namespace.resolve(args.handle.as_bytes(), cx.caller).await?;
+    let node = cx.server.namespace.resolve_for_client(args.handle.as_bytes(), cx.caller).await?;
     cx.set_current(node);
     Ok(())
 }

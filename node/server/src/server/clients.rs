@@ -6,7 +6,7 @@ use std::collections::HashSet;
 
 use forebay_meta::{
     Command,
-    state::{ClientRecord, FORGET_MAX},
+    state::{ClientRecord, FORGET_MAX, is_host_id},
 };
 use forebay_proto::nfs4::{ClientId, Status};
 
@@ -127,6 +127,9 @@ impl Server {
 
     /// Frees a client with conflicting state if its lease has expired. Returns whether it was freed.
     pub async fn expire_if_due(&self, holder: ClientId) -> bool {
+        if is_host_id(holder.0) {
+            return self.expire_host(holder.0).await;
+        }
         (self.take_expired(holder) || self.is_unclaimed(holder).await) && self.free_client(holder).await
     }
 

@@ -57,6 +57,11 @@ impl Server {
             })
     }
 
+    /// As [`Server::in_grace_for`], for the locks of NFSv3 clients.
+    pub(crate) fn in_grace_for_hosts(&self) -> bool {
+        self.grace.blocks(LockingRequest { are_locks_reserved: self.is_clustered(), ..LockingRequest::default() })
+    }
+
     /// Returns the number of clients that may still reclaim, and the milliseconds of grace left.
     pub fn grace_left(&self) -> (usize, u64) {
         let (orphans, left) = self.plane.read(|state| {

@@ -2,13 +2,14 @@
 
 use std::{collections::HashMap, net::IpAddr};
 
-use forebay_meta::state::FileKey;
+use forebay_meta::state::{FileKey, Host};
 use forebay_proto::nfs4::ClientId;
 
 use super::Server;
 pub use crate::state::reports::{ClientReport, StateKind, StateReport};
 use crate::{
     files::name_table::NameKey,
+    state::nfs3_locks::is_listed_by,
     state::{
         files::{DelegationInfo, DelegationKind},
         reports::{FileLabel, Held},
@@ -19,6 +20,44 @@ impl Server {
     pub fn client_reports(&self) -> Vec<ClientReport> {
         let mut clients: HashMap<_, _> =
             self.clients.lock().reports(self.now()).into_iter().map(|client| (client.id, client)).collect();
+        self.count_state(&mut clients);
+        clients.into_values().collect()
+    }
+
+    /// The NFSv3 clients that have or have lost locks, and that this node lists. Each is listed by one node.
+    pub fn host_reports(&self) -> Vec<ClientReport> {
+        let mut hosts: HashMap<_, _> = self.plane.read(|state| {
+            let report = |(id, host): (u64, &Host)| ClientReport {
+                id,
+                name: String::from_utf8_lossy(&host.name.1.0).into_owned(),
+                software: "NLM".into(),
+                address: Some(host.name.0),
+                idle_ms: state.now_ms.saturating_sub(host.seen_ms),
+                opens: 0,
+                locks: 0,
+                delegations: 0,
+            };
+            let is_listed =
+                |(id, host): &(u64, &Host)| state.has_host_state(*id) && is_listed_by(state, host, self.home().node);
+            state.hosts().iter().filter(is_listed).map(|host| (host.0, report(host))).collect()
+        });
+        if !hosts.is_empty() {
+            self.count_state(&mut hosts);
+        }
+        hosts.into_values().collect()
+    }
+
+    /// The number of NFSv4 clients whose home is this node, plus that of the NFSv3 clients connected to it.
+    pub fn client_count(&self) -> usize {
+        self.clients.lock().counts().0 + self.traffic.nfs3_clients()
+    }
+
+    /// The clients that get no layouts because they cannot read from a data server, each with its address.
+    pub fn clients_without_data_server(&self) -> Vec<(String, std::net::SocketAddr)> {
+        self.clients.lock().without_data_server(self.now())
+    }
+
+    fn count_state(&self, clients: &mut HashMap<u64, ClientReport>) {
         self.visit_state(|_, _, held| {
             let Some(client) = clients.get_mut(&held.client.0) else { return };
             match held.kind {
@@ -27,7 +66,6 @@ impl Server {
                 StateKind::Delegation => client.delegations += 1,
             }
         });
-        clients.into_values().collect()
     }
 
     /// At most `limit` locks of this node's clients, optionally of one file. `with_opens` adds opens and delegations.
@@ -69,19 +107,25 @@ impl Server {
         // The tables lack the locks of an adopted client until it uses them, but the metadata store has all.
         let me = self.home().node;
         let locks: Vec<_> = self.plane.read(|state| {
-            let is_local = |client| state.clients.client(client).is_some_and(|record| record.home.node == me);
-            state.locks.ranges().filter(|(_, lock)| is_clustered && is_local(lock.owner.clientid)).collect()
+            let is_local = |client| match state.hosts().host(client) {
+                Some(host) => is_listed_by(state, host, me),
+                None => is_clustered && state.clients.client(client).is_some_and(|record| record.home.node == me),
+            };
+            state.locks.ranges().filter(|(_, lock)| is_local(lock.owner.clientid)).collect()
         });
         for (file, lock) in locks {
             let client = ClientId(lock.owner.clientid);
             let held = Held { kind: StateKind::Lock, client, is_write: lock.exclusive, range: Some(lock.range) };
-            visit(file, labels.get(&file).copied().unwrap_or_default(), held);
+            visit(file, labels.get(&file).copied().or_else(|| self.nlm.labels.get(&file)).unwrap_or_default(), held);
         }
     }
 
     /// Frees the state of a client as if its lease had expired. `None` if it is not this node's; otherwise whether the
     /// metadata store has committed that. If not, the node keeps trying.
     pub async fn evict_client(&self, id: u64) -> Option<bool> {
+        if let Some(host) = self.plane.read(|state| state.hosts().host(id).cloned()) {
+            return Some(self.evict_host(id, &host).await);
+        }
         let client = ClientId(id);
         {
             let mut clients = self.clients.lock();

@@ -4,6 +4,7 @@
 
 use std::{
     collections::{HashMap, VecDeque},
+    net::SocketAddr,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
@@ -140,6 +141,7 @@ struct Layouts {
     local_reads: AtomicU64,
     /// Files that the client failed to read from a data server, and when. The oldest first.
     failed: Mutex<VecDeque<(StateKey, Now)>>,
+    backoff: Mutex<super::layout_backoff::LayoutBackoff>,
 }
 
 /// How long a client gets no layout for a file after a data server failed to read it.
@@ -185,9 +187,20 @@ impl ClientShared {
         failed.push_back((file, now));
     }
 
-    /// Whether the client must read the file through this node after such a failure.
+    /// Recalls the client's layouts and refuses it new ones. Returns for how long, unless that is already so.
+    pub(crate) fn data_server_failed(&self, server: SocketAddr, cannot_connect: bool, now: Now) -> Option<u64> {
+        self.layouts.backoff.lock().begin(server, cannot_connect, now).inspect(|_| self.recall_layouts())
+    }
+
+    /// The running data server that the client has failed to reach, for as long as it gets no layouts.
+    pub(crate) fn failed_data_server(&self, now: Now) -> Option<SocketAddr> {
+        self.layouts.backoff.lock().cause(now)
+    }
+
+    /// Whether the client must read the file through this node after either kind of failure.
     pub(crate) fn is_layout_refused(&self, file: StateKey, now: Now) -> bool {
-        self.layouts.failed.lock().iter().any(|(other, at)| *other == file && now.since(*at) < LAYOUT_BACKOFF_MS)
+        self.failed_data_server(now).is_some()
+            || self.layouts.failed.lock().iter().any(|(other, at)| *other == file && now.since(*at) < LAYOUT_BACKOFF_MS)
     }
 
     /// Counts a READ at this node for which the client could have used a layout.
@@ -539,6 +552,15 @@ impl Clients {
     pub fn take_layout_recalls(&self, now: Now) -> Vec<(Arc<ClientShared>, u32)> {
         let all = self.clients.values().map(|client| &client.shared);
         all.filter_map(|client| Some((client.clone(), client.take_recalls(now)?))).collect()
+    }
+
+    /// The names of the clients that have failed to reach a running data server, each with its address.
+    pub(crate) fn without_data_server(&self, now: Now) -> Vec<(String, SocketAddr)> {
+        let failed = |id: &ClientId| {
+            let server = self.shared(*id)?.failed_data_server(now)?;
+            Some((self.name(*id)?, server))
+        };
+        self.clients.keys().filter_map(failed).collect()
     }
 
     /// Returns the clients that read large files here without ever getting a layout, each with its number of READs.

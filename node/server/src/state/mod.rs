@@ -11,14 +11,17 @@ pub(crate) mod fair_share;
 pub mod files;
 pub mod free_space;
 pub(crate) mod grace;
+mod layout_backoff;
 pub(crate) mod lifecycle;
 pub mod locks;
 mod migration;
 pub(crate) mod mutations;
+pub(crate) mod nfs3_locks;
 pub mod recovery;
 pub(crate) mod released;
 pub(crate) mod reports;
 pub mod sessions;
+pub(crate) mod turns;
 pub(crate) mod waiting;
 pub(crate) mod write_watch;
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::locks::Range;
 
-/// An NFSv4 client whose home is this node.
+/// An NFSv4 client whose home is this node, or an NFSv3 client with locks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ClientReport {

@@ -26,6 +26,7 @@ mod long_handles;
 mod memory;
 mod names;
 mod nested;
+mod nfs3_locks;
 mod opens;
 mod read_only;
 mod slots;

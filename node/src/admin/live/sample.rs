@@ -105,7 +105,7 @@ pub fn node(admin: &AdminState, recorder: &Recorder) -> NodeView {
         state: state.into(),
         uptime_seconds: server.now().0 / 1000,
         connections: server.metrics.connections.now(),
-        clients: server.clients.lock().counts().0 as u64,
+        clients: server.client_count() as u64,
         opens: opens as u64,
         locks: locks as u64,
         delegated: (read_delegations + write_delegations) as u64,

@@ -10,6 +10,7 @@ use crate::admin::{
 };
 
 const PINS_SHOWN: usize = 10;
+const CLIENTS_SHOWN: usize = 3;
 
 pub(super) fn add(admin: &AdminState, findings: &mut Vec<Finding>) {
     let recovery = admin.health.recovery.get();
@@ -65,8 +66,11 @@ pub(super) fn add(admin: &AdminState, findings: &mut Vec<Finding>) {
     }
     for (name, status) in jobs::failed_pins(admin).into_iter().take(PINS_SHOWN) {
         let first = status.failures.first().map(|it| format!(": {:?}: {:?}", it.path, it.reason)).unwrap_or_default();
-        let why =
-            format!("the pin {name:?} has failed for {} of {} files{first}", status.totals.failed, status.totals.files);
+        let (failed, files) = (status.totals.failed, status.totals.files);
+        let why = match admin.access.has_private_reads() {
+            true => format!("a pin has failed for {failed} of {files} files"),
+            false => format!("the pin {name:?} has failed for {failed} of {files} files{first}"),
+        };
         let advice = "`forebay jobs` shows the failures. Remove their cause and pin the files again, or unpin them.";
         add_finding(findings, Severity::Warning, "pin-failed", why, advice);
     }
@@ -75,6 +79,7 @@ pub(super) fn add(admin: &AdminState, findings: &mut Vec<Finding>) {
         let advice = "Give each machine its own host name, or set its module parameter nfs.nfs4_unique_id.";
         add_finding(findings, Severity::Warning, "duplicate-client", why, advice);
     }
+    add_data_servers(admin, findings);
     if admin.health.is_admin_exposed() && !admin.access.takes_token() {
         let why =
             "the admin port has no token, so any machine that reaches it can change exports and stop nodes".to_owned();
@@ -82,4 +87,19 @@ pub(super) fn add(admin: &AdminState, findings: &mut Vec<Finding>) {
             "Set --admin-token-file, or keep --admin on loopback and serve health checks and metrics with --monitor.";
         add_finding(findings, Severity::Warning, "admin-open", why, advice);
     }
+}
+
+fn add_data_servers(admin: &AdminState, findings: &mut Vec<Finding>) {
+    let mut clients = admin.server.clients_without_data_server();
+    clients.sort();
+    let Some((_, data_server)) = clients.first() else { return };
+    let mut names =
+        clients.iter().take(CLIENTS_SHOWN).map(|(name, _)| format!("`{name}`")).collect::<Vec<_>>().join(", ");
+    if clients.len() > CLIENTS_SHOWN {
+        names += &format!(" and {} more clients", clients.len() - CLIENTS_SHOWN);
+    }
+    let why = format!("{names} cannot read from the pNFS data server at {data_server}, so reads go through the mount");
+    let advice = "Let the clients reach every node's --client-address, or set pnfs=off. If they can, their dataserver_timeo \
+        is shorter than a read from the source.";
+    add_finding(findings, Severity::Warning, "data-server-unreachable", why, advice);
 }

@@ -8,7 +8,6 @@ mod text;
 
 use std::{
     io::IsTerminal as _,
-    net::SocketAddr,
     sync::{
         atomic::{AtomicBool, Ordering},
         mpsc::{self, Receiver},
@@ -24,8 +23,7 @@ use ratatui::{
 use tokio::signal::unix::SignalKind;
 
 use self::screen::{Pane, State, View};
-use super::node::fetch;
-use crate::config::DEFAULT_ADMIN;
+use super::node::Node;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -47,9 +45,8 @@ const INPUT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Arguments {
-    /// The admin address of any node.
-    #[arg(long, value_name = "HOST[:PORT]", default_value = DEFAULT_ADMIN, value_parser = crate::config::spelling::admin_address)]
-    admin: SocketAddr,
+    #[command(flatten)]
+    node: Node,
     /// Print the data once, as plain text.
     #[arg(long)]
     once: bool,
@@ -58,7 +55,7 @@ pub struct Arguments {
 /// Shows the cluster until the user quits.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     if arguments.once {
-        let view = fetch_view(arguments.admin)?;
+        let view = fetch_view(&arguments.node)?;
         print!("{}", text::plain(&view.rest));
         for (pane, table) in Pane::ALL.into_iter().filter_map(|pane| Some((pane, pane.ranking(&view)?))) {
             if table.lines().count() > 1 {
@@ -72,24 +69,24 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
         "standard output is not a terminal; use `forebay top --once` for plain text"
     );
     // Fetch before switching screens, so that the error for a wrong address stays visible.
-    let first = fetch_view(arguments.admin)?;
+    let first = fetch_view(&arguments.node)?;
     // The default action of these signals would leave the terminal in raw mode.
     let should_quit = super::signals::watch(&[SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()])?;
-    let updates = spawn_poller(arguments.admin);
+    let updates = spawn_poller(arguments.node.clone());
     Screen(ratatui::try_init()?).show(State::new(first), &updates, &should_quit)
 }
 
-fn fetch_view(admin: SocketAddr) -> anyhow::Result<View> {
-    serde_json::from_str(&fetch(admin, "/v1/live", TIMEOUT_SECONDS)?).context("cannot decode the node's response")
+fn fetch_view(node: &Node) -> anyhow::Result<View> {
+    serde_json::from_str(&node.get("/v1/live", TIMEOUT_SECONDS)?).context("cannot decode the node's response")
 }
 
 /// Polls in a thread until the receiver is dropped.
-fn spawn_poller(admin: SocketAddr) -> Receiver<anyhow::Result<View>> {
+fn spawn_poller(node: Node) -> Receiver<anyhow::Result<View>> {
     let (sender, updates) = mpsc::sync_channel(1);
     std::thread::spawn(move || {
         loop {
             let started = Instant::now();
-            if sender.send(fetch_view(admin)).is_err() {
+            if sender.send(fetch_view(&node)).is_err() {
                 return;
             }
             std::thread::sleep(REFRESH_INTERVAL.saturating_sub(started.elapsed()));

@@ -104,13 +104,21 @@ impl NfsServers {
         let mounted = self.addresses[number as usize % self.addresses.len()];
         let options = SessionOptions::new(mounted, format!("straight {number}"), 0, 0);
         let session = Session::open(&options).await.unwrap();
-        PnfsClient { session, layouts: HashMap::new(), connections: HashMap::new(), random: Rng::with_seed(number + 1) }
+        let nodes = self.addresses.clone();
+        PnfsClient {
+            session,
+            nodes,
+            layouts: HashMap::new(),
+            connections: HashMap::new(),
+            random: Rng::with_seed(number + 1),
+        }
     }
 }
 
 /// A pNFS client.
 pub struct PnfsClient {
     session: Session,
+    nodes: Vec<SocketAddr>,
     /// The data servers of each file, in order of preference.
     layouts: HashMap<String, Vec<(SocketAddr, FileHandle)>>,
     connections: HashMap<SocketAddr, Connection>,
@@ -124,10 +132,11 @@ impl PnfsClient {
             let layout = tokio::time::timeout(TIMEOUT, self.get_layout(file)).await.ok().flatten();
             self.layouts.extend(layout.map(|layout| (file.to_owned(), layout)));
         }
-        let servers = self.layouts.get(file)?;
-        let index =
-            if self.random.u64(..RANDOM_NODE_ONE_IN) == 0 { self.random.u64(..servers.len() as u64) } else { 0 };
-        let (address, handle) = servers[index as usize].clone();
+        let (mut address, handle) = self.layouts.get(file)?.first()?.clone();
+        // A client with an old layout reads from a node that no longer owns the stripe.
+        if self.random.u64(..RANDOM_NODE_ONE_IN) == 0 {
+            address = self.nodes[self.random.usize(..self.nodes.len())];
+        }
         let connection = match self.connections.entry(address) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(new) => new.insert(Connection::connect(address, credential(0)).await.unwrap()),

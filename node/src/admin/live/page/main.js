@@ -4,7 +4,10 @@ const EVERY_MS = 1000;
 let [whole, told, isPaused, pointed, related] = [null, 0, false, null, null];
 
 async function look() {
-  const reply = await fetch("v1/live", { cache: "no-store", signal: AbortSignal.timeout(5000) });
+  const token = sessionStorage.getItem(TOKEN);
+  const headers = token === null ? {} : { Authorization: `Bearer ${token}` };
+  const reply = await fetch("v1/live", { cache: "no-store", headers, signal: AbortSignal.timeout(5000) });
+  if (reply.status === 401 || reply.status === 403) return null;
   if (!reply.ok) throw new Error(`the node returned HTTP ${reply.status}`);
   return reply.json();
 }
@@ -17,6 +20,14 @@ function lost() {
   $("main").classList.add("stale");
 }
 
+/** The node shows its data only to those who have the admin token. */
+function refused() {
+  lock();
+  $("main").hidden = true;
+  $("health").className = "bad";
+  show("health", "this page needs the admin token; enter it under Actions");
+}
+
 async function step() {
   let answer;
   try {
@@ -25,6 +36,7 @@ async function step() {
     return lost();
   }
   if (isPaused) return;
+  if (answer === null) return refused();
   [whole, told] = [answer, Date.now()];
   $("main").hidden = false;
   $("main").classList.remove("stale");

@@ -1,11 +1,11 @@
-//! The lock manager of NFSv3 (NLM), which refuses every lock at once. Without one, a client would wait forever.
+//! Refuses the NLM calls that are not served: those of earlier versions, DOS shares, and all locks until the cluster's
+//! upgrade is finalised. Without a reply, a client would wait forever.
 use forebay_proto::{
     limits::OPAQUE_LIMIT,
     rpc::{AcceptStatus, Call, ReplyHeader},
     xdr::{Encoded, Opaque, Writer, Xdr},
 };
 
-pub(crate) const PROGRAM: u32 = 100_021;
 const GRANTED: u32 = 0;
 const DENIED_NOLOCKS: u32 = 2;
 
@@ -28,7 +28,9 @@ pub(super) fn reply(Call { header, mut arguments }: Call) -> Encoded {
     };
     if status == DENIED_NOLOCKS {
         static LOGGED: std::sync::Once = std::sync::Once::new();
-        LOGGED.call_once(|| tracing::warn!("refusing NFSv3 locks; mount with `nolock` for local locks, or use NFSv4"));
+        LOGGED.call_once(|| {
+            tracing::warn!("refusing an NLM lock: it is a share or of NLM 1 to 3, or the upgrade is not finalised")
+        });
     }
     let mut writer = Writer::new();
     ReplyHeader::Accepted(AcceptStatus::Success).encode(header.xid, &mut writer);

@@ -1,0 +1,114 @@
+//! The rules for calls of a host that reach the log late, twice or through different nodes.
+
+use std::collections::BTreeMap;
+
+use proptest::prelude::*;
+
+use super::*;
+
+const NOBODY: [u64; 0] = [];
+const FILE: FileKey = FileKey { fsid: 1, fileid: 2 };
+
+fn range(id: u64, first: u64, exclusive: bool) -> ByteRangeLock {
+    let owner = StateOwner { clientid: id, name: b"p".as_slice().into() };
+    ByteRangeLock { range: Range { first, last: 9 }, exclusive, owner }
+}
+
+fn call(host: u8, digest: u64) -> HostCall {
+    HostCall::new(([10, 0, 0, host].into(), b"h".as_slice().into()), digest, true)
+}
+
+fn request(call: HostCall, lock: ByteRangeLock, is_reclaim: bool, nsm_state: u32) -> HostChange {
+    let via = (NodeId(1), [10, 0, 1, 1].into());
+    HostChange::Lock { call, file: (FILE, FILE), lock, waits: true, is_reclaim, nsm_state, via }
+}
+
+fn lock(host: u8, digest: u64) -> HostChange {
+    request(call(host, digest), range(0, 0, true), false, 3)
+}
+
+fn unlock(host: u8, digest: u64) -> HostChange {
+    HostChange::Unlock { call: call(host, digest), file: FILE, lock: range(0, 0, false) }
+}
+
+/// The hosts that hold locks after these changes. Hosts get their IDs in the order of their first LOCK.
+fn holders(changes: &[HostChange]) -> Vec<u64> {
+    let mut state = State::default();
+    for change in changes {
+        state.apply(&Command::ChangeHost(change.clone()), &mut Changes::default());
+    }
+    state.locks.ranges().map(|(_, lock)| lock.owner.clientid).collect()
+}
+
+#[test]
+fn late_copy_of_a_call_has_no_effect() {
+    assert_eq!(holders(&[lock(1, 1), unlock(1, 2), lock(1, 1)]), NOBODY, "a granted LOCK");
+    assert_eq!(holders(&[lock(1, 1), lock(2, 1), unlock(1, 2), lock(2, 1)]), NOBODY, "a denied LOCK");
+    assert_eq!(holders(&[lock(1, 1), unlock(1, 2), lock(1, 3), unlock(1, 2)]), [1], "an UNLOCK");
+}
+
+#[test]
+fn waiting_node_acquires_only_a_lock_that_is_still_wanted() {
+    let retry = HostChange::Retry { file: (FILE, FILE), lock: range(2, 0, true) };
+    let cancel = HostChange::Cancel { call: call(2, 7), file: FILE, lock: range(0, 0, true) };
+    let after = |more: &[HostChange]| {
+        holders(&[&[lock(1, 1), lock(2, 1), unlock(1, 2)], more, std::slice::from_ref(&retry)].concat())
+    };
+    assert_eq!(after(&[]), [2]);
+    assert_eq!(after(&[cancel]), NOBODY);
+    assert_eq!(after(&[lock(2, 2), unlock(2, 3)]), NOBODY, "another node has granted it meanwhile");
+}
+
+#[test]
+fn revocation_yields_to_a_later_sighting() {
+    let mut state = State::default();
+    let mut apply = |command| state.apply(&command, &mut Changes::default());
+    apply(Command::ChangeHost(lock(1, 1)));
+    apply(Command::Tick { now_ms: 70_000 });
+    apply(Command::ChangeHost(HostChange::Sighted(vec![(1, 0, Sighting::Active)])));
+    apply(Command::ChangeHost(HostChange::Sighted(vec![(1, 0, Sighting::Replaced)])));
+    assert_eq!(apply(Command::ChangeHost(HostChange::Revoke { id: 1, seen_ms: Some(0) })), Reply::Absent);
+    assert!(state.locks.has_client(1));
+}
+
+fn any_command() -> impl Strategy<Value = Command> {
+    let (id, seen) = (|| 1..4_u64, || (0..4_u64).prop_map(|it| it * 1_000));
+    let calls = || (1..4_u8, 0..100_u64).prop_map(|(host, digest)| call(host, digest));
+    let ranges = || (id(), 0..9_u64, any::<bool>()).prop_map(|(id, first, exclusive)| range(id, first, exclusive));
+    let sightings = prop::sample::select(vec![Sighting::Answered(1), Sighting::Active, Sighting::Replaced]);
+    let change = prop_oneof![
+        4 => (calls(), ranges(), prop::bool::weighted(0.1), prop::sample::select(vec![0, 3, 3, 3, 5]))
+            .prop_map(|(call, lock, is_reclaim, nsm_state)| request(call, lock, is_reclaim, nsm_state)),
+        1 => ranges().prop_map(|lock| HostChange::Retry { file: (FILE, FILE), lock }),
+        1 => (calls(), ranges()).prop_map(|(call, lock)| HostChange::Cancel { call, file: FILE, lock }),
+        2 => (calls(), ranges()).prop_map(|(call, lock)| HostChange::Unlock { call, file: FILE, lock }),
+        1 => (id(), 3..6_u32).prop_map(|(id, nsm_state)| HostChange::Notify { id, nsm_state }),
+        1 => (id(), seen(), sightings).prop_map(|sighted| HostChange::Sighted(vec![sighted])),
+        1 => (id(), prop::option::of(seen())).prop_map(|(id, seen_ms)| HostChange::Revoke { id, seen_ms }),
+        1 => (id(), seen()).prop_map(|(id, seen_ms)| HostChange::Forget { id, seen_ms }),
+    ];
+    prop_oneof![20 => change.prop_map(Command::ChangeHost), 1 => seen().prop_map(|now_ms| Command::Tick { now_ms })]
+}
+
+proptest! {
+    #[test]
+    fn rows_match_the_hosts_and_locks_never_conflict(commands in prop::collection::vec(any_command(), 0..80)) {
+        let (mut state, mut disk) = (State::default(), BTreeMap::new());
+        for command in &commands {
+            let mut changes = Changes::default();
+            state.apply(command, &mut changes);
+            for Change { table, key, value } in changes.take() {
+                match value {
+                    Some(value) => disk.insert((table as u8, key), value),
+                    None => disk.remove(&(table as u8, key)),
+                };
+            }
+            prop_assert!(state.locks.ranges().all(|(file, lock)| state.locks.conflict(file, &lock).is_none()));
+            prop_assert!((1..5).all(|id| !state.has_host_state(id) || state.hosts().host(id).is_some()));
+        }
+        let mut loaded = State::default();
+        disk.iter().for_each(|((table, key), value)| loaded.load(*table, key, value).unwrap());
+        prop_assert_eq!(&loaded, &state);
+        prop_assert_eq!(state.rows().len(), disk.len());
+    }
+}

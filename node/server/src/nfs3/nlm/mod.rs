@@ -1,0 +1,89 @@
+//! The lock manager of NFSv3 (NLM version 4), on the lock table of the metadata store (decision 59).
+//!
+//! [`calls`] runs the procedures, [`waiting`] grants blocked locks, and [`monitor`] decides which hosts are alive.
+
+mod callback;
+mod calls;
+pub(super) mod monitor;
+mod refusal;
+mod request;
+mod waiting;
+
+use std::{net::IpAddr, sync::Arc};
+
+use forebay_meta::state::{Feature, FileKey};
+pub(crate) use forebay_proto::nfs3::nlm::PROGRAM;
+use forebay_proto::{
+    nfs3::nlm::{self, Call},
+    rpc::{self, AcceptStatus, ReplyHeader},
+    xdr::{Encoded, Writer},
+};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::{Origin, Sender};
+use crate::{
+    files::Caller,
+    server::Server,
+    state::{drc::CallId, turns::Turn},
+};
+
+/// A client retransmits its unanswered calls before any other, so only a connection's first calls can be repeats.
+const RETRANSMISSIONS_MAX: u64 = 32;
+/// TEST_MSG to UNLOCK_MSG follow their synchronous forms at this distance, and TEST_RES to UNLOCK_RES follow them.
+const ASYNCHRONOUS: u32 = 5;
+
+impl Server {
+    /// On a standalone node, excludes other lock requests for the file until the result is dropped.
+    pub(crate) async fn lock_turn(&self, identity: FileKey) -> Option<Turn> {
+        match self.is_clustered() {
+            true => None,
+            // The lowest bit only says whether the identity is certain.
+            false => Some(self.nlm.files.take(identity.fileid >> 1).await),
+        }
+    }
+}
+
+/// Handles a call. `None` means close the connection, so that the client retransmits it.
+pub(super) async fn handle(
+    server: &Arc<Server>,
+    sender: Sender,
+    origin: Origin<'_>,
+    call: rpc::Call,
+) -> Option<Encoded> {
+    if call.header.version != nlm::VERSION || !server.plane.read(|state| state.supports(Feature::Nfs3Locks)) {
+        return Some(refusal::reply(call));
+    }
+    let (xid, is_asynchronous) = (call.header.xid, (6..=9).contains(&call.header.procedure));
+    let procedure = call.header.procedure - if is_asynchronous { ASYNCHRONOUS } else { 0 };
+    let digest = xxh3_64_with_seed(&call.arguments.clone().rest(), u64::from(xid) << 32 | u64::from(procedure));
+    let request = match Call::decode(procedure, &mut call.arguments.clone()) {
+        Some(Ok(Call::Granted(_))) | None => return Some(refusal::reply(call)),
+        Some(Ok(request)) => request,
+        Some(Err(_)) => return Some(ReplyHeader::Accepted(AcceptStatus::GarbageArguments).without_results(xid)),
+    };
+    server.metrics.nfs3_calls.increment(1);
+    let load = origin.map(|(load, _)| load);
+    let arrival = request::Arrival {
+        digest,
+        may_repeat: load.is_none_or(|load| load.count_lock_call() < RETRANSMISSIONS_MAX),
+        local: load.and_then(|load| load.local.get().copied()).unwrap_or(IpAddr::from([0; 4])),
+        is_floating: load.is_some_and(|load| load.endpoint.get().is_some()),
+    };
+    let (address, credential) = (sender.address, call.header.credential);
+    let run = async {
+        let turn = server.nlm.owners.take(calls::owner_digest(address, &request)).await;
+        let groups = server.groups_of(&credential).await;
+        let caller = Caller { address, credential, groups, shown: sender.shown };
+        let reply = calls::run(&mut super::context(server, &caller, origin, None), (arrival, turn), request).await?;
+        let mut writer = Writer::new();
+        ReplyHeader::Accepted(AcceptStatus::Success).encode(xid, &mut writer);
+        if !is_asynchronous {
+            reply.encode(&mut writer);
+        } else if let Ok(lockd) = callback::find(address, Some(arrival.local), callback::LOCKD).await {
+            // The client repeats a request whose result does not arrive.
+            let _ = lockd.call(procedure + 2 * ASYNCHRONOUS, |writer| reply.encode(writer)).await;
+        }
+        Some(writer.finish())
+    };
+    server.nlm.replies.try_once(CallId { address, xid, digest }, Box::pin(run)).await
+}

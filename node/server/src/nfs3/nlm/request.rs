@@ -1,0 +1,191 @@
+//! A host's request for a lock: what conflicts with it, and how it reaches the lock table.
+
+use std::{
+    net::IpAddr,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use forebay_meta::{
+    Command, Reply as Applied,
+    state::{self, ByteRangeLock, FileKey, HostCall, HostChange, HostName, Range, StateOwner},
+};
+use forebay_proto::{
+    nfs3::nlm::{LockArgs, Region},
+    nfs4::{ClientId, Status, open},
+};
+
+use crate::{
+    cluster_state::locks::stored_conflict,
+    files::{Delegations, ExportObject},
+    nfs3::{RETRY_DELAY, RETRY_TIMEOUT, object},
+    ops::{self, Context, admission, break_delegation, write_delegation},
+    server::Server,
+    state::{
+        files::{Need, Requested},
+        locks::{LockConflict, LockOwner},
+        reports::FileLabel,
+    },
+};
+
+/// How long a call is held while it cannot succeed yet. Signals that do not kill the caller take effect only after it.
+pub(super) const HOLD: Duration = Duration::from_secs(3);
+
+/// How a call has arrived.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Arrival {
+    pub(super) digest: u64,
+    pub(super) may_repeat: bool,
+    /// This node's address on the connection.
+    pub(super) local: IpAddr,
+    pub(super) is_floating: bool,
+}
+
+/// A lock that a host wants.
+#[derive(Clone, Debug)]
+pub(super) struct Request {
+    pub(super) node: ExportObject,
+    pub(super) host: HostName,
+    /// Its client ID is 0 until the host has a record.
+    pub(super) lock: ByteRangeLock,
+}
+
+/// Why a call has not been applied.
+pub(super) enum Failure {
+    Status(Status),
+    /// Its outcome is unknown, or this node may no longer act on it.
+    Abandoned,
+}
+
+impl From<Status> for Failure {
+    fn from(status: Status) -> Self {
+        Self::Status(status)
+    }
+}
+
+pub(super) fn host_name(cx: &Context<'_>, region: &Region) -> HostName {
+    (cx.caller.address.to_canonical(), region.caller_name[..].into())
+}
+
+pub(super) fn wanted(arrival: Arrival, region: &Region, exclusive: bool) -> Result<ByteRangeLock, Status> {
+    let length = if region.length == 0 { u64::MAX } else { region.length };
+    let range = Range::from_wire(region.offset, length).map_err(|_| Status::Fbig)?;
+    // Linux numbers its lock-owners separately for each address that it has mounted.
+    let mounted = if arrival.is_floating { arrival.local.to_canonical().to_string() } else { String::new() };
+    let name = state::Bytes([&region.svid.to_be_bytes(), mounted.as_bytes()].concat());
+    Ok(ByteRangeLock { range, exclusive, owner: StateOwner { clientid: 0, name } })
+}
+
+impl Request {
+    pub(super) async fn new(
+        cx: &mut Context<'_>,
+        arrival: Arrival,
+        region: &Region,
+        exclusive: bool,
+    ) -> Result<Self, Status> {
+        let (host, lock) = (host_name(cx, region), wanted(arrival, region, exclusive)?);
+        object::resolve(cx, &region.file).await?;
+        let node = ops::regular(cx.file()?)?.clone();
+        ops::authorize_by_permission(cx, &node, open::ACCESS_READ).await?;
+        let mut request = Self { node, host, lock };
+        request.find_host(cx);
+        Ok(request)
+    }
+
+    pub(super) fn find_host(&mut self, cx: &Context<'_>) {
+        self.lock.owner.clientid = cx.server.plane.read(|state| state.hosts().id(&self.host)).unwrap_or_default();
+    }
+
+    pub(super) fn key(&self) -> FileKey {
+        FileKey::of_digest(self.node.key().0)
+    }
+
+    fn with_requested<T>(&self, work: impl FnOnce(Requested<'_>) -> T) -> T {
+        let ByteRangeLock { range, exclusive: write, owner } = &self.lock;
+        let owner = LockOwner { client: ClientId(owner.clientid), owner: Bytes::from(owner.name.0.clone()) };
+        let (key, identity) = (self.node.key(), self.node.identity());
+        work(Requested { key, identity, owner: &owner, range: *range, write: *write })
+    }
+
+    /// A conflicting lock of an NFSv4 client of a standalone node, which the metadata store does not have.
+    pub(super) fn local_conflict(&self, server: &Server) -> Option<LockConflict> {
+        self.with_requested(|requested| (!server.is_clustered()).then(|| server.files.conflict_in_file(requested))?)
+    }
+
+    /// A conflicting lock that this node knows of, after those of expired clients have been released.
+    pub(super) async fn conflict(&self, cx: &Context<'_>) -> Result<Option<LockConflict>, Status> {
+        for _ in 0..ops::EXPIRY_TRIES {
+            let stored = || self.with_requested(|requested| stored_conflict(&cx.server.plane, requested));
+            match self.local_conflict(cx.server).or_else(stored) {
+                Some(held) if cx.server.resolve_conflict(held.owner.client, Status::Denied).await.is_ok() => {}
+                other => return Ok(other),
+            }
+        }
+        Err(Status::Delay)
+    }
+
+    /// Recalls the delegations whose holders could have conflicting locks of their own. No others are granted until
+    /// the result is dropped.
+    pub(super) async fn recall<'a>(
+        &self,
+        cx: &Context<'a>,
+    ) -> Result<Option<break_delegation::MutationGuard<'a>>, Status> {
+        if !self.lock.exclusive && cx.server.delegation_mode(&self.node.export) != Delegations::On {
+            return write_delegation::wait_for_writers(cx, &self.node, Need::Look).await.map(|()| None);
+        }
+        let guard = break_delegation::begin(cx, &self.node).await?;
+        if break_delegation::recall_all(cx, &self.node).await { Ok(guard) } else { Err(Status::Delay) }
+    }
+
+    /// Applies a change that may grant the lock. `None`: an NFSv4 client of a standalone node has a conflicting one.
+    pub(super) async fn acquire(
+        &self,
+        cx: &Context<'_>,
+        change: impl Fn(bool) -> HostChange,
+    ) -> Result<Option<Applied>, Failure> {
+        // A reclaim cannot wait for a recall, and no delegations are granted while one is expected.
+        let _delegations = if cx.server.awaits_hosts() { None } else { self.recall(cx).await? };
+        let _turn = cx.server.lock_turn(self.node.identity()).await;
+        if self.conflict(cx).await?.is_some() && self.local_conflict(cx.server).is_some() {
+            return Ok(None);
+        }
+        let applied = propose(cx, change).await?;
+        if applied == Applied::Done {
+            cx.server.nlm.labels.insert(self.key(), FileLabel { fsid: self.node.fsid, inode: self.node.inode() });
+        }
+        Ok(Some(applied))
+    }
+}
+
+/// Proposes a change until its outcome is known. The argument of `change` says whether it has been proposed before.
+pub(super) async fn propose(cx: &Context<'_>, change: impl Fn(bool) -> HostChange) -> Result<Applied, Failure> {
+    let (began, mut is_repeat) = (Instant::now(), false);
+    let has_moved = || cx.admission.as_ref().is_some_and(|admission| admission.has_address_moved());
+    while began.elapsed() < RETRY_TIMEOUT && cx.term == cx.server.mutations.lease.term() && !has_moved() {
+        if admission::permit(cx).is_valid() {
+            match cx.server.plane.propose(Command::ChangeHost(change(is_repeat))).await {
+                Ok(applied) => return Ok(applied),
+                Err(_) => is_repeat = true,
+            }
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+    Err(Failure::Abandoned)
+}
+
+pub(super) fn lock_change(
+    server: &Server,
+    arrival: Arrival,
+    (request, args): (&Request, &LockArgs),
+    is_repeat: bool,
+) -> HostChange {
+    HostChange::Lock {
+        call: HostCall::new(request.host.clone(), arrival.digest, arrival.may_repeat || is_repeat),
+        file: (request.key(), request.node.identity()),
+        lock: request.lock.clone(),
+        waits: args.block && !args.reclaim,
+        is_reclaim: args.reclaim,
+        nsm_state: args.state,
+        via: (server.home().node, arrival.local.to_canonical()),
+    }
+}
