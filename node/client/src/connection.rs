@@ -59,13 +59,20 @@ pub enum CallError {
 trait WriteHalf: AsyncWrite + std::fmt::Debug + Send + Unpin {}
 impl<T: AsyncWrite + std::fmt::Debug + Send + Unpin> WriteHalf for T {}
 
+#[derive(Debug)]
+struct Output {
+    stream: Box<dyn WriteHalf>,
+    /// A record has been sent only in part. The server would take the next one for its remainder.
+    is_cut: bool,
+}
+
 type PendingCalls = Arc<Mutex<Option<HashMap<u32, oneshot::Sender<Bytes>>>>>;
 type CallbackSender = Arc<Mutex<Option<mpsc::Sender<Bytes>>>>;
 
 /// A connection. Calls may be made from many tasks at once.
 #[derive(Debug)]
 pub struct Connection {
-    writer: tokio::sync::Mutex<Box<dyn WriteHalf>>,
+    output: tokio::sync::Mutex<Output>,
     pending: PendingCalls,
     callbacks: CallbackSender,
     /// The initial callback queue, until [`Connection::calls`] takes it. The first callback can arrive right after the
@@ -134,7 +141,7 @@ impl Connection {
         let callbacks: CallbackSender = Arc::new(Mutex::new(Some(sender)));
         let task = tokio::spawn(read_replies(reader, pending.clone(), callbacks.clone()));
         Self {
-            writer: tokio::sync::Mutex::new(Box::new(writer)),
+            output: tokio::sync::Mutex::new(Output { stream: Box::new(writer), is_cut: false }),
             pending,
             callbacks,
             first_receiver: Mutex::new(Some(first_receiver)),
@@ -157,9 +164,14 @@ impl Connection {
         receiver.await.map_err(|_| closed().into())
     }
 
-    /// Sends a record without waiting for a reply, such as the reply to a callback.
+    /// Sends a record without waiting for a reply, such as the reply to a callback. If the future is dropped in the
+    /// middle of the record, the connection fails.
     pub async fn send(&self, record: &Encoded) -> io::Result<()> {
-        let mut writer = self.writer.lock().await;
+        let Output { stream: writer, is_cut } = &mut *self.output.lock().await;
+        if std::mem::replace(is_cut, true) {
+            writer.shutdown().await?;
+            return Err(closed());
+        }
         let mut bytes = BytesMut::with_capacity(record.len().min(64 << 10) + 4);
         bytes.extend_from_slice(&marker(record.len()));
         for segment in record.segments() {
@@ -173,6 +185,7 @@ impl Connection {
             }
         }
         writer.write_all(&bytes).await?;
+        *is_cut = false;
         writer.flush().await
     }
 
@@ -278,5 +291,26 @@ fn deliver(pending: &PendingCalls, record: Bytes) {
     // The caller may have stopped waiting for this reply.
     if let Some(sender) = sender {
         let _ = sender.send(record);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn no_record_follows_one_that_was_cut() {
+        let (near, mut far) = tokio::io::duplex(64);
+        let (reader, writer) = tokio::io::split(near);
+        let connection = Connection::from_halves(reader, writer, Credential::None);
+        let record = Encoded::from(Bytes::from(vec![1; 100]));
+        tokio::select! {
+            biased;
+            _ = connection.send(&record) => panic!("the record exceeds the buffer"),
+            () = std::future::ready(()) => {}
+        }
+        far.read_exact(&mut [0; 64]).await.unwrap();
+        assert!(connection.send(&Encoded::from(Bytes::from(vec![2; 8]))).await.is_err());
+        assert_eq!(far.read(&mut [0; 64]).await.unwrap(), 0);
     }
 }
