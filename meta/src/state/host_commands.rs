@@ -11,6 +11,10 @@ use super::{
 const CALLS_MAX: usize = 64;
 /// The lost locks that are remembered for each host and file.
 const LOST_MAX: usize = 256;
+/// Late reclaims are not remembered once this many files of all hosts are revoked.
+const REVOKED_MAX: usize = 16_384;
+/// The hosts that may share an address, as behind NAT.
+const NAMES_MAX: usize = 4096;
 /// The longest host name in the DNS.
 const NAME_MAX: usize = 255;
 
@@ -24,7 +28,7 @@ impl State {
         &self.clients.hosts
     }
 
-    /// Whether a host holds or awaits locks, or may believe that it does.
+    /// Whether a host holds or awaits locks, or has lost some without notice.
     pub fn has_host_state(&self, id: u64) -> bool {
         self.locks.has_client(id) || self.hosts().revoked_files(id).next().is_some()
     }
@@ -121,6 +125,9 @@ impl State {
         if name.1.0.len() > NAME_MAX {
             return Err("the host name is longer than 255 bytes");
         }
+        if hosts.at(name.0).nth(NAMES_MAX - 1).is_some() {
+            return Err("this address has reached its limit of 4096 hosts with locks");
+        }
         if hosts.records.len() >= CLIENTS_MAX {
             return Err("the cluster has reached its limit of 131072 hosts with locks");
         }
@@ -165,7 +172,9 @@ impl State {
     ) -> Result<(), &'static str> {
         let id = lock.owner.clientid;
         if is_reclaim && !self.hosts().reclaiming.contains(&id) && !self.locks.is_held(file, lock) {
-            self.add_lost((id, file), vec![lock.clone()], changes);
+            if self.hosts().revoked.len() < REVOKED_MAX {
+                self.add_lost((id, file), vec![lock.clone()], changes);
+            }
             return Err("the grace period is over");
         }
         let mut lost =

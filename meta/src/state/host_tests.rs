@@ -41,6 +41,20 @@ fn holders(changes: &[HostChange]) -> Vec<u64> {
 }
 
 #[test]
+fn refused_reclaims_leave_bounded_state() {
+    let mut state = State::default();
+    for n in 0..17_000_u64 {
+        let name = if n < 4100 { n.to_be_bytes() } else { [0; 8] };
+        let call = HostCall::new(([10, 0, 0, 1].into(), name.as_slice().into()), n, false);
+        let (file, lock, via) = (FileKey { fsid: 1, fileid: n }, range(0, 0, true), (NodeId(1), [10, 0, 1, 1].into()));
+        let change =
+            HostChange::Lock { call, file: (file, file), lock, waits: false, is_reclaim: true, nsm_state: 3, via };
+        assert!(matches!(state.apply(&Command::ChangeHost(change), &mut Changes::default()), Reply::Refused(_)));
+    }
+    assert_eq!((state.hosts().iter().count(), state.hosts().revoked.len()), (4096, 16_384));
+}
+
+#[test]
 fn late_copy_of_a_call_has_no_effect() {
     assert_eq!(holders(&[lock(1, 1), unlock(1, 2), lock(1, 1)]), NOBODY, "a granted LOCK");
     assert_eq!(holders(&[lock(1, 1), lock(2, 1), unlock(1, 2), lock(2, 1)]), NOBODY, "a denied LOCK");
