@@ -205,14 +205,21 @@ async fn client_that_cannot_reach_a_running_node_loses_its_layouts_and_is_named(
     farm.kill(1);
     report(&unlucky, failed, Status::Nxio).await;
     report(&firewalled, running, Status::Nxio).await;
-    let problems = || farm.http_get(farm.admin(0), "/status").unwrap_or_default();
+    let problems = |farm: &Farm| farm.http_get(farm.admin(0), "/status").unwrap_or_default();
     let expected = format!("\"`firewalled` cannot read from the pNFS data server at {}", farm.nfs(2));
-    farm.wait("the client is named", || problems().contains(&expected));
+    farm.wait("the client is named", || problems(&farm).contains(&expected));
     farm.wait_for_ring();
     let get = || layout("/tree/large", IOMODE_READ, LAYOUT_TYPE);
     assert_eq!(retry_status(&firewalled, get).await, Status::LayoutUnavailable);
     assert_eq!(device(&firewalled, running, 4096).await, GetDeviceInfoReply::Err(Status::NoEnt));
     assert_eq!(retry_status(&unlucky, get).await, Status::Ok, "a node's failure is not the client's fault");
+    farm.start_with(1, &["--client-address=advertised".into()]);
+    farm.wait_for_ring();
+    assert!(problems(&farm).contains(&expected), "another node's restart changes nothing");
+    farm.kill(2);
+    farm.wait("the pause ends with its node", || {
+        farm.http_get(farm.admin(0), "/status").is_some_and(|status| !status.contains("`firewalled` cannot read"))
+    });
 }
 
 /// Before 5.7, Linux's `ff_layout_check_layout` rejects a layout unless its offset is 0 and its length all ones.

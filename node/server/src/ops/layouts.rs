@@ -191,10 +191,11 @@ fn record_errors(cx: &Context<'_>, errors: &[DeviceError]) {
 
 /// A data server that has failed is replaced when the ring changes. If it is running, the client's path is at fault.
 async fn check_data_server(server: Arc<Server>, client: Arc<ClientShared>, error: DeviceError) -> Option<()> {
+    let _only_check = client.check_report()?;
     let data_server = server.devices()?.address_if_running(&error.device).await?;
     // Linux reports a failed connection as an error of no operation.
     let cannot_connect = error.operation != OpNumber::Read as u32;
-    let minutes = client.data_server_failed(data_server, cannot_connect, server.now())? / 60_000;
+    let minutes = client.data_server_failed((error.device, data_server), cannot_connect, server.now())? / 60_000;
     let name = server.clients.lock().name(client.id);
     tracing::warn!(client = client.id.0, name, %data_server, minutes, "client cannot read from a data server; it gets no layouts");
     Some(())
@@ -202,7 +203,8 @@ async fn check_data_server(server: Arc<Server>, client: Arc<ClientShared>, error
 
 /// Recalls all layouts after each ring change, since clients would otherwise wait for data servers that are gone.
 pub async fn recall_on_ring_change(server: Arc<Server>) {
-    let Some(mut ring_changes) = server.devices().map(|devices| devices.ring_changes()) else { return };
+    let Some(devices) = server.devices() else { return };
+    let mut ring_changes = devices.ring_changes();
     loop {
         match tokio::time::timeout(RECALL_RETRY, ring_changes.changed()).await {
             Ok(Ok(())) => server.clients.lock().recall_layouts(),
@@ -210,6 +212,7 @@ pub async fn recall_on_ring_change(server: Arc<Server>) {
             // Retry the clients that had no session yet or were busy.
             Err(_) => {}
         }
+        server.clients.lock().retain_data_servers(|device| devices.address(device).is_some());
         let clients = server.clients.lock().take_layout_recalls(server.now());
         // One task per client, so that an unresponsive one delays no other.
         for (client, tries) in clients {

@@ -16,6 +16,7 @@ use forebay_meta::state::{self as meta, ClientRecord, Home};
 use forebay_proto::{
     nfs4::{
         ClientId, SessionId, Status, Verifier, exchange_id,
+        flex_files::DeviceId,
         ops::create_session::{CreateSessionArgs, CreateSessionOk},
     },
     rpc::AuthFlavor,
@@ -142,6 +143,8 @@ struct Layouts {
     /// Files that the client failed to read from a data server, and when. The oldest first.
     failed: Mutex<VecDeque<(StateKey, Now)>>,
     backoff: Mutex<super::layout_backoff::LayoutBackoff>,
+    /// Held while one of its error reports is checked.
+    checking: tokio::sync::Mutex<()>,
 }
 
 /// How long a client gets no layout for a file after a data server failed to read it.
@@ -188,8 +191,18 @@ impl ClientShared {
     }
 
     /// Recalls the client's layouts and refuses it new ones. Returns for how long, unless that is already so.
-    pub(crate) fn data_server_failed(&self, server: SocketAddr, cannot_connect: bool, now: Now) -> Option<u64> {
+    pub(crate) fn data_server_failed(
+        &self,
+        server: (DeviceId, SocketAddr),
+        cannot_connect: bool,
+        now: Now,
+    ) -> Option<u64> {
         self.layouts.backoff.lock().begin(server, cannot_connect, now).inspect(|_| self.recall_layouts())
+    }
+
+    /// Allows the check of one error report at a time.
+    pub(crate) fn check_report(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
+        self.layouts.checking.try_lock().ok()
     }
 
     /// The running data server that the client has failed to reach, for as long as it gets no layouts.
@@ -552,6 +565,13 @@ impl Clients {
     pub fn take_layout_recalls(&self, now: Now) -> Vec<(Arc<ClientShared>, u32)> {
         let all = self.clients.values().map(|client| &client.shared);
         all.filter_map(|client| Some((client.clone(), client.take_recalls(now)?))).collect()
+    }
+
+    /// Gives layouts again to the clients whose unreachable data server is gone.
+    pub(crate) fn retain_data_servers(&self, exists: impl Fn(&DeviceId) -> bool) {
+        for client in self.clients.keys().filter_map(|id| self.shared(*id)) {
+            client.layouts.backoff.lock().retain(&exists);
+        }
     }
 
     /// The names of the clients that have failed to reach a running data server, each with its address.
