@@ -47,12 +47,14 @@ goes_on() {
 		sleep 0.1
 	done
 }
+# Appends a line unless an earlier try has. A denied write is reported by close, whose result tee checks and a shell ignores.
+append=': >>"$2" && last=$(tail -n 1 "$2") && { [ "$last" = "$1" ] || echo "$1" | tee -a "$2"; }'
 # work USER: repeatedly writes a line and reads the files.
 work() {
 	id=$(id -u "$1") count=0
 	while [ ! -e /run/lab/stop ]; do
 		count=$((count + 1))
-		goes_on as "$id" sh -c "echo $count >>/mnt/sealed/log-$1" || echo "FAIL $1 writes on: line $count: $refusal"
+		goes_on as "$id" sh -c "$append" - "$count" "/mnt/sealed/log-$1" || echo "FAIL $1 writes on: line $count: $refusal"
 		goes_on as "$id" sh -c "test \"\$(cat /mnt/sealed/$1)\" = \"$1's unheard words\"" ||
 			echo "FAIL $1 continues to read: line $count: $refusal"
 		echo "did $1 $count"
