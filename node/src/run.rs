@@ -179,9 +179,10 @@ async fn start_on(
         backup: backups::scheduler(&config, &server.plane, name),
         fleet: fleet.clone(),
         tls: config.tls.clone().map(Arc::new),
-        access: Access::with_private_reads(config.admin_token.as_ref(), interop.has_private_reads)
+        access: Access::new(config.admin_token.as_ref())
             .ok()
-            .context("the system's random number generator failed")?,
+            .context("the system's random number generator failed")?
+            .with_reads(interop.admin_reads),
     };
     admin::doctor::warn_of_certificates(&state);
     if let Some(fleet) = &fleet {

@@ -16,19 +16,18 @@ use forebay_cluster::options::Token;
 use ring::{hmac, rand::SystemRandom};
 
 use super::cache::{HEADER, Refusal};
-use crate::config::ADMIN_TOKEN_VARIABLE;
+use crate::config::{ADMIN_TOKEN_VARIABLE, AdminReads};
 
 const SCHEME: &str = "Bearer ";
 
 /// The admin port's authorisation policy.
 #[derive(Clone, Default)]
-pub struct Access(Option<Arc<Secret>>);
+pub struct Access(Option<Arc<Secret>>, AdminReads);
 
 /// An HMAC of the token under a random key, so that a comparison does not reveal how much of a guess is correct.
 struct Secret {
     key: hmac::Key,
     mac: hmac::Tag,
-    has_private_reads: bool,
 }
 
 impl fmt::Debug for Access {
@@ -43,18 +42,18 @@ impl Access {
     /// # Errors
     /// The system's random number generator failed.
     pub fn new(token: Option<&Token>) -> Result<Self, ring::error::Unspecified> {
-        Self::with_private_reads(token, false)
-    }
-
-    /// As [`Access::new`]. With `has_private_reads`, the routes that show users and paths require the token too.
-    pub(crate) fn with_private_reads(
-        token: Option<&Token>,
-        has_private_reads: bool,
-    ) -> Result<Self, ring::error::Unspecified> {
         let Some(token) = token else { return Ok(Self::default()) };
         let key = hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new())?;
         let mac = hmac::sign(&key, token.0.as_bytes());
-        Ok(Self(Some(Arc::new(Secret { key, mac, has_private_reads }))))
+        Ok(Self(Some(Arc::new(Secret { key, mac })), AdminReads::default()))
+    }
+
+    pub(crate) fn with_reads(self, reads: AdminReads) -> Self {
+        Self(self.0, reads)
+    }
+
+    pub(super) fn reads(&self) -> AdminReads {
+        self.1
     }
 
     /// Whether a token is required.
@@ -63,7 +62,7 @@ impl Access {
     }
 
     pub(super) fn has_private_reads(&self) -> bool {
-        self.0.as_ref().is_some_and(|secret| secret.has_private_reads)
+        self.1 == AdminReads::Token
     }
 
     /// Authorises an admin action. Requires `X-Forebay: 1`, and the bearer token if one is configured. A request with

@@ -320,8 +320,9 @@ fn unused_exports(state: &AdminState) -> HashSet<String> {
         return HashSet::new();
     }
     let called: HashSet<_> = tree.exports().iter().filter(|it| it.is_used()).map(|it| it.name.as_str()).collect();
-    let is_used =
-        |source: &&Arc<NetworkSource>| called.contains(&*source.export) || source.counters.snapshot().read_bytes > 0;
+    let is_used = |source: &&Arc<NetworkSource>| {
+        called.contains(&*source.export) || source.is_overdue() || source.counters.snapshot().read_bytes > 0
+    };
     let (used, unused): (Vec<_>, Vec<_>) = sources.iter().partition(is_used);
     let mut labels: HashSet<_> = unused.iter().flat_map(|source| [source.export.clone(), source.url.clone()]).collect();
     for source in used {

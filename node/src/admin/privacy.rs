@@ -10,6 +10,7 @@ use axum::{
 };
 
 use super::{AdminState, cache::Refusal};
+use crate::config::AdminReads;
 
 const PRIVATE_ROUTES: [&str; 6] =
     ["/v1/clients", "/v1/doctor", "/v1/doctor/cluster", "/v1/jobs", "/v1/live", "/v1/locks"];
@@ -23,10 +24,10 @@ fn has_foreign_host(headers: &HeaderMap) -> bool {
 }
 
 pub(super) async fn guard(State(admin): State<AdminState>, request: Request, next: Next) -> Result<Response, Refusal> {
-    if PRIVATE_ROUTES.contains(&request.uri().path()) {
+    if PRIVATE_ROUTES.contains(&request.uri().path()) && admin.access.reads() != AdminReads::Open {
         let is_foreign = !admin.health.is_admin_exposed() && has_foreign_host(request.headers());
         if is_foreign && !matches!(admin.access.check_token(request.headers()), Some(Ok(()))) {
-            let reason = "a loopback admin port shows this only under the name localhost or an IP address, or with the admin token";
+            let reason = "a loopback admin port shows this only under the name localhost or an IP address, with the admin token, or with --admin-reads open";
             return Err(Refusal(StatusCode::FORBIDDEN, reason.into()));
         }
         if admin.access.has_private_reads() {

@@ -240,7 +240,7 @@ impl Arguments {
         let interop = self.interop.clone().with_cache(self.cache.clone()).resolve(interop)?;
         let config = Config::resolve(file, overrides(self.clone()))?;
         interop.check(config.listen.ip(), config.cluster.is_some())?;
-        if interop.has_private_reads && config.admin_token.is_none() {
+        if interop.admin_reads == crate::config::AdminReads::Token && config.admin_token.is_none() {
             return Err(ConfigError("admin_reads is `token`, but there is none; set --admin-token-file".into()));
         }
         Ok((config, interop))

@@ -13,8 +13,9 @@ pub(crate) struct InteropFlags {
     /// Address that serves only /healthz and /metrics, so that the admin port can stay on loopback [default: none].
     #[arg(long, value_name = "ADDR:PORT")]
     monitor: Option<std::net::SocketAddr>,
-    /// Whether the admin routes that show clients, users and paths need the admin token [default: open].
-    #[arg(long, value_name = "open|token")]
+    /// Whether the admin routes that show clients, users and paths need the admin token. With auto, a loopback
+    /// port requires it under any host name but localhost [default: auto].
+    #[arg(long, value_name = "auto|open|token")]
     admin_reads: Option<String>,
     /// Names or addresses of a load balancer that NFSv3 clients mount, so that they reclaim their locks after a restore
     /// [default: none].
@@ -60,6 +61,16 @@ pub(crate) struct InteropFlags {
     cache: Vec<PathBuf>,
 }
 
+/// When the admin routes that show clients, users and paths need the token.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum AdminReads {
+    /// For a request to a loopback port under a foreign host name.
+    #[default]
+    Auto,
+    Open,
+    Token,
+}
+
 /// When a node closes connections to spread load.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Rebalance {
@@ -73,7 +84,7 @@ pub(crate) enum Rebalance {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Interop {
     pub monitor: Option<std::net::SocketAddr>,
-    pub has_private_reads: bool,
+    pub admin_reads: AdminReads,
     pub mount_names: Vec<String>,
     pub client_limits: Limits,
     pub is_port_mapper_off: bool,
@@ -122,10 +133,11 @@ impl InteropFlags {
             Some("off") => Rebalance::Off,
             Some(other) => return Err(invalid("rebalance", other, "auto, on or off")),
         };
-        let has_private_reads = match self.admin_reads.or(file.admin_reads).as_deref() {
-            None | Some("open") => false,
-            Some("token") => true,
-            Some(other) => return Err(invalid("admin_reads", other, "open or token")),
+        let admin_reads = match self.admin_reads.or(file.admin_reads).as_deref() {
+            None | Some("auto") => AdminReads::Auto,
+            Some("open") => AdminReads::Open,
+            Some("token") => AdminReads::Token,
+            Some(other) => return Err(invalid("admin_reads", other, "auto, open or token")),
         };
         let id_domain = self.id_domain.or(file.id_domain);
         if let Some(domain) =
@@ -166,7 +178,7 @@ impl InteropFlags {
             trusted_proxies: addresses::networks(&list(self.trusted_proxies, file.trusted_proxies))
                 .map_err(|error| ConfigError(format!("trusted_proxies: {error}")))?,
             monitor,
-            has_private_reads,
+            admin_reads,
             mount_names,
             client_limits,
             is_port_mapper_off,

@@ -38,7 +38,7 @@ pub use export::{ExportConfig, NetworkOptions, Server, SourceConfig};
 pub use forebay_cluster::options::{ClusterConfig, Token};
 pub use forebay_telemetry::trace::export::TraceConfig;
 pub use forebay_vfs::units;
-pub(crate) use interop::{Interop, InteropFlags, Rebalance};
+pub(crate) use interop::{AdminReads, Interop, InteropFlags, Rebalance};
 pub use tls::{TlsConfig, TlsFlags};
 pub use trace::TraceFlags;
 
