@@ -37,7 +37,7 @@ pub async fn servers(session: &Session) -> Vec<DataServer> {
 }
 
 /// The distinct data servers of many stripes, including those beyond the end of the file.
-async fn stripe_owners(session: &Session) -> Vec<DataServer> {
+pub(super) async fn stripe_owners(session: &Session) -> Vec<DataServer> {
     let mut all = std::collections::BTreeMap::new();
     for stripe in 0..64 {
         all.extend(servers_of(session, stripe).await.into_iter().map(|server| (server.device, server)));

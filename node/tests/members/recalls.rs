@@ -27,7 +27,7 @@ use tokio::sync::mpsc;
 use crate::{
     common::{HANG_TIMEOUT, credential, ops, run_retrying},
     farm::Farm,
-    members::layouts::{address, servers},
+    members::layouts::{address, servers, stripe_owners},
 };
 
 /// A node polls for a ring change four times a second, and then fetches the addresses of new nodes.
@@ -157,10 +157,10 @@ async fn client_ignoring_layout_recalls_causes_no_delay_or_stale_read() {
     std::fs::File::create(farm.home.path().join("tree/large")).unwrap().set_len(5 << 20).unwrap();
     let (mut silent, mut other) =
         (Holder::connect(&farm, "silent", false).await, Holder::connect(&farm, "other", true).await);
-    let mut layout = servers(&silent.session).await;
+    let mut layout = stripe_owners(&silent.session).await;
     while layout.len() < 3 {
         tokio::time::sleep(Duration::from_millis(50)).await;
-        layout = servers(&silent.session).await;
+        layout = stripe_owners(&silent.session).await;
     }
     servers(&other.session).await;
     let mut data_servers = Vec::new();
