@@ -121,6 +121,7 @@ impl DataCache {
         // Scattered reads reach each chunk later than it may wait as unread, so it goes to the store like a client's.
         let is_scattered = !file.state().cold().is_some_and(|cold| cold.reads.is_streaming());
         let fill = if is_scattered && self.has_store { Fill::Read } else { Fill::Guess };
+        let mechanism = if is_scattered { Mechanism::WholeFile } else { Mechanism::ReadAhead };
         for index in 0..chunks {
             let Ok(Ok(file_permit)) =
                 tokio::time::timeout(QUEUE_TIMEOUT, self.whole_file_permits.clone().acquire_owned()).await
@@ -133,7 +134,7 @@ impl DataCache {
             };
             if self.cache.contains(&target.key).is_none() {
                 let Ok(permit) = self.readahead_permits.clone().try_acquire_owned() else { return };
-                self.speculate(&user, &file, target, (Mechanism::ReadAhead, fill), (file_permit, permit));
+                self.speculate(&user, &file, target, (mechanism, fill), (file_permit, permit));
             }
         }
     }
@@ -162,11 +163,7 @@ impl DataCache {
 
     /// The cost of prefetching `bytes` that no stream is about to read; `None` if the cache has no room for them.
     pub(crate) fn guess_cost(&self, calls: u32, bytes: u64) -> Option<Cost> {
-        self.cache.has_room_for(Fill::Guess, self.guessing.load(Relaxed)).then(|| self.cost(calls, bytes))
-    }
-
-    fn cost(&self, calls: u32, bytes: u64) -> Cost {
-        Cost { calls, bytes: if self.cache.is_full() { bytes } else { 0 } }
+        self.cache.has_room_for(Fill::Guess, self.guessing.load(Relaxed)).then_some(Cost { calls, bytes })
     }
 
     /// Counts the data of a small file as in flight, for as long as the result exists.
@@ -187,11 +184,12 @@ impl DataCache {
     ) -> bool {
         let (key, index) = (file.key().into(), target.key.index);
         // The use of a predicted file is reported with its OPEN, and that of any other chunk with its first READ.
-        let item = if mechanism == Mechanism::ReadAhead { Item::Chunk(key, index) } else { Item::Head(key) };
+        let is_open = matches!(mechanism, Mechanism::ReadAhead | Mechanism::WholeFile);
+        let item = if is_open { Item::Chunk(key, index) } else { Item::Head(key) };
         let cost = match fill {
             Fill::Stream => Some(Cost::default()),
             Fill::Guess => self.guess_cost(data_cost(target.length), target.length),
-            _ => Some(self.cost(data_cost(target.length), target.length)),
+            _ => Some(Cost { calls: data_cost(target.length), bytes: target.length }),
         };
         let is_issued =
             !self.is_fetching(&target) && cost.is_some_and(|it| self.context.ledger.issue(item, mechanism, it));

@@ -4,8 +4,9 @@ use std::time::{Duration, Instant};
 
 /// Pauses of this many seconds in all fill the bucket, so that a new job does not suffer for an earlier one's waste.
 const REFILL_SECONDS: f64 = 128.0;
-/// A shorter interval between two requests or misses is no pause: the job that has emptied the bucket is still running.
-const PAUSE_MIN: Duration = Duration::from_secs(2);
+/// A shorter interval between two requests or misses is no pause: the job that has emptied the bucket is still running,
+/// and this node may get only a small share of it.
+const PAUSE_MIN: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Allowance {

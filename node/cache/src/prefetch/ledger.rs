@@ -26,15 +26,15 @@ const CREDIT_MAX: u32 = 4_096 * CALL_COST;
 /// A prefetch that is used earns this multiple of its cost, so speculation continues while a quarter of it is used.
 const REWARD: u32 = 4;
 
-/// The data that each mechanism may have outstanding or wasted at a stretch while the cache is full.
+/// The data that each mechanism may have outstanding or wasted at a stretch.
 const ALLOWANCE_MAX: u64 = 64 << 20;
-/// The same for files that are fetched whole, of which a renderer maps many at once.
+/// The same for files that are fetched whole after scattered reads. A renderer maps many at once.
 const WHOLE_FILES_MAX: u64 = 256 << 20;
 /// A smaller cache has proportionally smaller allowances, down to the minimum.
 const FULL_ALLOWANCE_CAPACITY: u64 = 2 << 30;
-const ALLOWANCE_MIN: u64 = 16 << 20;
+const ALLOWANCE_MIN: u64 = 8 << 20;
 /// Data that is used repays its allowance, and `1 / USE_SHARE` more. Data that missed earns each mechanism
-/// `1 / MISS_SHARE`. Four mechanisms fetch data, so they waste about a tenth of what clients need from the source.
+/// `1 / MISS_SHARE`. Five mechanisms fetch data, so they waste about an eighth of what clients need from the source.
 const USE_SHARE: u64 = 10;
 const MISS_SHARE: u64 = 40;
 /// The allowance for whole chunks that are fetched for isolated small reads.
@@ -57,7 +57,7 @@ pub(crate) fn data_cost(bytes: u64) -> u32 {
 pub(crate) struct Cost {
     /// See [`CALL_COST`].
     pub(crate) calls: u32,
-    /// The data that is lost unless it is used soon, because the cache is full.
+    /// The file data, which is charged to the mechanism's allowance.
     pub(crate) bytes: u64,
 }
 
@@ -78,6 +78,8 @@ pub(crate) enum Mechanism {
     ReadAhead,
     /// Siblings of files that are opened in listing order. A job of random opens cannot spend their allowance.
     InOrder,
+    /// The rest of a file after scattered reads. Sequential readers, who use all of it, do not pay for that.
+    WholeFile,
 }
 
 impl Mechanism {
@@ -87,7 +89,7 @@ impl Mechanism {
 }
 
 /// The metric labels, in the order of [`Mechanism`].
-const LABELS: [&str; 7] = ["directory", "siblings", "tree", "history", "refresh", "readahead", "siblings"];
+const LABELS: [&str; 8] = ["directory", "siblings", "tree", "history", "refresh", "readahead", "siblings", "readahead"];
 
 /// Totals of the objects, listings and chunks that were prefetched.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -167,7 +169,7 @@ impl Ledger {
         let scaled =
             |max: u64| (max * capacity.min(FULL_ALLOWANCE_CAPACITY) / FULL_ALLOWANCE_CAPACITY).max(ALLOWANCE_MIN);
         let mut allowances = [Allowance::new(scaled(ALLOWANCE_MAX), Instant::now()); LABELS.len()];
-        allowances[Mechanism::ReadAhead as usize] = Allowance::new(scaled(WHOLE_FILES_MAX), Instant::now());
+        allowances[Mechanism::WholeFile as usize] = Allowance::new(scaled(WHOLE_FILES_MAX), Instant::now());
         let accounts = Accounts {
             outstanding: HashMap::new(),
             credit: CREDIT_MAX,
@@ -301,7 +303,7 @@ mod tests {
         for second in 0..1_000 {
             let now = start + Duration::from_secs(second);
             ledger.record_demand(CHUNK, now);
-            let allowance = &mut ledger.accounts.lock().allowances[Mechanism::ReadAhead as usize];
+            let allowance = &mut ledger.accounts.lock().allowances[Mechanism::WholeFile as usize];
             while second % 5 == 0 && allowance.covers(CHUNK, now) {
                 allowance.spend(CHUNK);
                 wasted += 1;

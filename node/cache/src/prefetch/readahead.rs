@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 const STREAMS_MAX: usize = 4;
 /// The number of consecutive reads that starts read-ahead.
 const RUN_MIN: u32 = 2;
+/// The same for reads that skip more than a third of their range.
+const SPARSE_RUN_MIN: u32 = 8;
 /// A client's parallel reads may arrive out of order by up to this many reads.
 const JITTER: u64 = 16;
 /// The read-ahead window of a stream that never waits for the source, in chunks.
@@ -46,6 +48,9 @@ struct Stream {
     /// The distance between the offsets of strided reads; 0 if the stream is sequential or the stride is unknown.
     stride: u64,
     run: u32,
+    /// The offset at which the run began, and the bytes that it has read.
+    start: u64,
+    bytes: u64,
     /// The first chunk that has not been selected yet.
     next_chunk: u64,
     /// The distances of read-ahead that the link needs and that the length of the run justifies, in chunks.
@@ -74,6 +79,8 @@ impl ReadStreams {
                 end: offset + count,
                 stride: 0,
                 run,
+                start: offset,
+                bytes: count,
                 next_chunk: 0,
                 window: WINDOW_MIN,
                 ramp: 0,
@@ -90,7 +97,7 @@ impl ReadStreams {
 
     /// Whether the latest read has continued a stream.
     pub(crate) fn is_streaming(&self) -> bool {
-        self.streams.last().is_some_and(|stream| stream.run >= RUN_MIN)
+        self.streams.last().is_some_and(|stream| stream.is_established())
     }
 
     /// Records that the read at `offset` waits for the source. Its stream's window becomes what it reads in two round
@@ -148,6 +155,13 @@ impl Stream {
         sequential || strided || begins_stride
     }
 
+    /// Whether enough reads have followed the pattern. A few scattered reads that lie close together leave larger gaps
+    /// than sequential ones that arrive out of order.
+    fn is_established(&self) -> bool {
+        let is_dense = self.stride > 0 || self.bytes >= (self.end - self.start) / 3 * 2;
+        self.run >= if is_dense { RUN_MIN } else { SPARSE_RUN_MIN }
+    }
+
     /// The distance of read-ahead, in chunks.
     fn distance(&self, file: Extent) -> u64 {
         file.limit.min(self.window).min(self.ramp)
@@ -171,12 +185,14 @@ impl Stream {
             // The read continues the stride.
         } else {
             self.stride = distance;
-            self.run = 0;
+            (self.run, self.start, self.bytes) = (0, offset, 0);
         }
+        (self.start, self.bytes) = (self.start.min(offset), self.bytes.saturating_add(count));
         self.run = self.run.saturating_add(1);
         self.last = offset;
         self.end = self.end.max(offset + count);
-        if self.run < RUN_MIN {
+        if !self.is_established() {
+            self.ramp = 0;
             return Vec::new();
         }
         // The distance grows with each read, up to the window. Small reads of a few chunks justify less than large
@@ -293,6 +309,26 @@ mod tests {
             };
             assert_eq!((1..100).find(is_due), expected, "{chunks} chunks");
         }
+    }
+
+    #[test]
+    fn tiles_of_a_texture_are_rarely_taken_for_a_stream() {
+        const TILE: u64 = 128 << 10;
+        let mut random = fastrand::Rng::with_seed(7);
+        let mut read_tiles = || {
+            let mut reads = ReadStreams::default();
+            (0..4).map(|_| reads.on_read(random.u64(..48) * TILE, TILE, 48 * TILE, MIB, 8).len()).sum::<usize>()
+        };
+        let suggested: usize = (0..1000).map(|_| read_tiles()).sum();
+        assert!(suggested < 400, "{suggested} chunks for 1000 textures");
+    }
+
+    #[test]
+    fn long_run_with_small_gaps_is_read_ahead() {
+        let mut reads = ReadStreams::default();
+        let suggested: Vec<u64> =
+            (0..40).flat_map(|n| reads.on_read(n * MIB / 4, 64 << 10, 12 * MIB, MIB, 8)).collect();
+        assert_eq!(suggested, (2..12).collect::<Vec<_>>());
     }
 
     #[test]

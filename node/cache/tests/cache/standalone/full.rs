@@ -78,6 +78,36 @@ async fn random_opens_of_cold_files_stop_wasting_the_source() {
     assert!(ratio <= 1.15, "{ratio}");
 }
 
+/// A Spot fleet always has nodes with room, and their source is as busy as that of the full ones.
+#[apply(in_virtual_time)]
+async fn useful_read_ahead_does_not_pay_for_wrong_guesses_in_a_cache_with_room() {
+    const SIZE: u64 = 250 << 10;
+    let bench = bench(2048 * MIB, 20_000, SIZE, options()).await;
+    for file in 0..100 {
+        let extents = [(0, Bytes::from_static(b"data"))].into();
+        bench.files.create(&format!("large{file}/f"), Content::File { size: 6 * MIB, extents });
+    }
+    bench.settle().await;
+    let (volume, user, mut order) = (CachedVolume(bench.cached.clone()), superuser(), (0..20_000).collect::<Vec<_>>());
+    let read = async |directory: String, name: String, size: u64| {
+        let mut object: Arc<dyn Object> = bench.root.clone();
+        object = volume.lookup(&user, &object, directory.as_bytes()).await.unwrap();
+        object = volume.lookup_to_open(&user, &object, name.as_bytes()).await.unwrap().0;
+        for offset in (0..size).step_by(MIB as usize) {
+            volume.read(&user, &object, offset, MIB as usize).await.unwrap();
+        }
+    };
+    fastrand::Rng::with_seed(1).shuffle(&mut order);
+    for (large, small) in order.chunks(10).take(100).enumerate() {
+        read(format!("large{large}"), "f".into(), 6 * MIB).await;
+        for file in small {
+            read(format!("d{}", file / 100), format!("f{file}"), SIZE).await;
+        }
+    }
+    let wasted = (take_fetched(&bench) - 100 * (6 * MIB + 10 * SIZE)) / MIB;
+    assert!(wasted <= 2 * 64 + 850 / 8, "{wasted} MiB for 850");
+}
+
 #[apply(in_virtual_time)]
 async fn headers_of_large_files_are_fetched_alone_until_more_is_read() {
     let bench = bench(512 * MIB, 200, 16 * MIB, options()).await;
