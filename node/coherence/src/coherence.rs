@@ -542,9 +542,8 @@ impl Coherence {
                 if self.apply_view(view.clone())
                     && let Some(current) = self.ring()
                 {
-                    let boot_epochs = view.nodes.iter().map(|(node, record)| (*node, record.epoch)).collect();
                     // The receiving task runs as long as this loop.
-                    let _ = sender.send(RingTransition { previous, current, boot_epochs });
+                    let _ = sender.send(RingTransition::new(previous, current, &view));
                 }
             }
             self.tick();

@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use forebay_cluster::View;
 use forebay_meta::state::{NodeId, NodeState};
 use forebay_proto::cluster::Ring as Placement;
 use forebay_vfs::delegation::DelegationRecord;
@@ -29,10 +30,25 @@ const FAILURE_WINDOW: Duration = Duration::from_secs(10);
 
 /// A ring change.
 pub(crate) struct RingTransition {
-    pub(crate) previous: Option<Arc<Placement>>,
-    pub(crate) current: Arc<Placement>,
+    previous: Option<Arc<Placement>>,
+    current: Arc<Placement>,
     /// The boot epoch of each node at the time of the change.
-    pub(crate) boot_epochs: Vec<(NodeId, u32)>,
+    boot_epochs: Vec<(NodeId, u32)>,
+    /// The nodes that have left the ring without draining.
+    failed: Vec<NodeId>,
+}
+
+impl RingTransition {
+    /// `view` must be the one that has brought the change. In a later one, a node that has drained looks like a failed one.
+    pub(crate) fn new(previous: Option<Arc<Placement>>, current: Arc<Placement>, view: &View) -> Self {
+        let has_drained = |node: &NodeId| {
+            view.departed.contains(node) || view.nodes.get(node).is_some_and(|it| it.state == NodeState::Draining)
+        };
+        let members = previous.iter().flat_map(|ring| ring.members()).map(|(node, _)| *node);
+        let failed = members.filter(|node| !current.contains(*node) && !has_drained(node)).collect();
+        let boot_epochs = view.nodes.iter().map(|(node, record)| (*node, record.epoch)).collect();
+        Self { previous, current, boot_epochs, failed }
+    }
 }
 
 /// The nodes that failed without draining within [`FAILURE_WINDOW`], each with the time at which that was first seen.
@@ -54,13 +70,13 @@ impl Coherence {
     /// Hands delegation records over to their new replicas after each ring change.
     pub(crate) async fn run_handovers(self: Arc<Self>, mut transitions: mpsc::UnboundedReceiver<RingTransition>) {
         let (mut last_boot, mut is_complete) = (BTreeMap::new(), true);
-        while let Some(RingTransition { previous, current, boot_epochs }) = transitions.recv().await {
+        while let Some(RingTransition { previous, current, boot_epochs, failed }) = transitions.recv().await {
             // A restarted node has lost its records, even if no ring without it was ever seen.
             let restarted =
                 boot_epochs.into_iter().filter(|(node, boot)| last_boot.insert(*node, *boot) != Some(*boot));
             let restarted = restarted.map(|(node, _)| node).collect();
             tokio::spawn(self.clone().refresh_write_hint());
-            is_complete = self.hand_over(previous.as_deref(), &current, &restarted, is_complete).await;
+            is_complete = self.hand_over(previous.as_deref(), &current, (&restarted, failed), is_complete).await;
             self.inner.write().owner.end_handover();
             self.tick();
         }
@@ -74,7 +90,7 @@ impl Coherence {
         &self,
         previous: Option<&Placement>,
         current: &Placement,
-        restarted: &BTreeSet<NodeId>,
+        (restarted, failed): (&BTreeSet<NodeId>, Vec<NodeId>),
         was_complete: bool,
     ) -> bool {
         let (others, is_new) = (self.active_peers(), previous.is_none());
@@ -82,7 +98,7 @@ impl Coherence {
             self.catch_up(current.epoch().0, &others).await;
         } else if is_new && self.inner.read().owner.is_first_boot() {
             self.registry.table.lock().mark_complete();
-        } else if is_new || self.record_failures(previous, current) {
+        } else if is_new || self.registry.failures.lock().record(failed, Instant::now()) {
             // Failed nodes or earlier processes may have left clients with unrecorded delegations.
             self.mark_incomplete();
         }
@@ -97,17 +113,6 @@ impl Coherence {
             self.registry.table.lock().remove_moved(keys, received, self.me);
         }
         true
-    }
-
-    /// Whether all replicas of a record may be lost because several nodes failed at about the same time.
-    fn record_failures(&self, previous: Option<&Placement>, current: &Placement) -> bool {
-        let inner = self.inner.read();
-        let has_failed = |node: &&NodeId| {
-            let record = inner.view.as_ref().and_then(|view| view.nodes.get(node));
-            !current.contains(**node) && record.is_none_or(|record| record.state != NodeState::Draining)
-        };
-        let members = previous.into_iter().flat_map(|ring| ring.members().iter().map(|(node, _)| node));
-        self.registry.failures.lock().record(members.filter(has_failed).copied(), Instant::now())
     }
 
     /// Sends records to one new replica. Returns `false` if the ring changed again.
