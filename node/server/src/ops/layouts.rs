@@ -92,23 +92,16 @@ async fn layout(cx: &Context<'_>, args: &LayoutGetArgs) -> Result<LayoutGetOk, S
     }
     // A client that cannot reach the nodes would wait a minute for each mirror, so there is only one.
     let holders = node.volume().data_holders(&*node.file, args.offset);
-    let reachable = holders.into_iter().filter_map(|holder| devices.device(holder)).take(1);
+    let device = holders.into_iter().find_map(|holder| devices.device(holder)).ok_or(Status::LayoutUnavailable)?;
     let (handle, stateid) = (cx.server.namespace.read_capability(node)?, stateid(cx, cx.client()?, node));
     cx.server.namespace.node_registered(cx.current()?).await?;
     // The client reads as the file's owner, because it sends no supplementary groups to a data server.
     let digits = |id: u32| Opaque::new(id.to_string()).ok_or(Status::ServerFault);
     let (user, group) = (digits(attrs.uid)?, digits(attrs.gid)?);
-    let mirror = |device| {
-        let handles = List::new(vec![handle.clone()])?;
-        let (stateid, user, group) = (Stateid::ANONYMOUS, user.clone(), group.clone());
-        let server = DataServer { device, efficiency: EFFICIENCY, stateid, handles, user, group };
-        Some(Mirror { servers: List::new(vec![server])? })
-    };
-    let mirrors: Vec<Mirror> = reachable.filter_map(mirror).collect();
-    if mirrors.is_empty() {
-        return Err(Status::LayoutUnavailable);
-    }
-    let mirrors = List::new(mirrors).ok_or(Status::ServerFault)?;
+    let handles = List::new(vec![handle]).ok_or(Status::ServerFault)?;
+    let server = DataServer { device, efficiency: EFFICIENCY, stateid: Stateid::ANONYMOUS, handles, user, group };
+    let mirror = Mirror { servers: List::new(vec![server]).ok_or(Status::ServerFault)? };
+    let mirrors = List::new(vec![mirror]).ok_or(Status::ServerFault)?;
     let body = FlexLayout { stripe_unit: 0, mirrors, flags: 0, statistics_hint: 0 }.to_bytes();
     let content = LayoutContent { layout_type: LAYOUT_TYPE, body: Opaque::new(body).ok_or(Status::ServerFault)? };
     let length = if wants_whole_file(args) { u64::MAX } else { STRIPE_BYTES };
