@@ -1,6 +1,6 @@
 //! `forebay drain`.
 
-use std::time::Duration;
+use std::{io::ErrorKind, time::Duration};
 
 use anyhow::Context as _;
 
@@ -15,9 +15,11 @@ Examples:
 The node fails its health check, moves its clients and its cached data to other nodes, and exits, within its
 --drain-seconds. Clients pause for well under a second. To restart a node with its disk, send it SIGTERM instead, which
 moves no data.
-Exit status: 0 the node has stopped (with --no-wait: the drain has started).";
+Exit status: 0 the node has stopped (with --no-wait: the drain has started), 1 it has refused or does not respond.";
 /// Interval between polls of the drain's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// If these all time out, they take a minute.
+const FAILED_POLLS_MAX: u32 = 10;
 
 /// Arguments.
 #[derive(Debug, clap::Args)]
@@ -40,11 +42,33 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
         eprintln!("the node is draining");
         return Ok(());
     }
-    let mut last_printed = None;
-    while let Ok(response) = minreq::get(format!("http://{admin}/status")).with_timeout(5).send() {
-        let text = response.as_str().unwrap_or_default();
-        let moving = serde_json::from_str::<StatusAndProblems>(text).ok().and_then(|it| it.moving);
-        if let Ok(status) = serde_json::from_str::<Status>(text) {
+    follow(|| {
+        std::thread::sleep(POLL_INTERVAL);
+        Ok(minreq::get(format!("http://{admin}/status")).with_timeout(5).send()?.as_str()?.to_owned())
+    })?;
+    eprintln!("the node has stopped");
+    Ok(())
+}
+
+/// Prints the progress until the node's port is closed. A node that only fails to respond may still be moving its data.
+fn follow(mut poll: impl FnMut() -> Result<String, minreq::Error>) -> anyhow::Result<()> {
+    let (mut last_printed, mut failures) = (None, 0);
+    loop {
+        let text = match poll() {
+            Ok(text) => text,
+            Err(minreq::Error::IoError(error)) if error.kind() == ErrorKind::ConnectionRefused => return Ok(()),
+            Err(error) if failures == FAILED_POLLS_MAX => {
+                return Err(error)
+                    .context("the node no longer responds, and may still be draining; see `forebay node list`");
+            }
+            Err(_) => {
+                failures += 1;
+                continue;
+            }
+        };
+        failures = 0;
+        let moving = serde_json::from_str::<StatusAndProblems>(&text).ok().and_then(|it| it.moving);
+        if let Ok(status) = serde_json::from_str::<Status>(&text) {
             let percent = moving.map(|it| (it.done_bytes * 100).checked_div(it.bytes).unwrap_or(100));
             if last_printed.replace((status.clients, percent)) != Some((status.clients, percent)) {
                 let data = moving
@@ -53,8 +77,18 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
                 eprintln!("{} clients remaining{}", status.clients, data.unwrap_or_default());
             }
         }
-        std::thread::sleep(POLL_INTERVAL);
     }
-    eprintln!("the node has stopped");
-    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_closed_port_shows_that_the_node_has_stopped() {
+        let fail = |kind: ErrorKind| Err(minreq::Error::IoError(kind.into()));
+        let mut polls = vec![fail(ErrorKind::ConnectionRefused), Ok("{}".into()), fail(ErrorKind::TimedOut)];
+        assert!(follow(|| polls.pop().unwrap()).is_ok() && polls.is_empty());
+        assert!(follow(|| fail(ErrorKind::TimedOut)).is_err());
+    }
 }

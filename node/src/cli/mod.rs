@@ -144,7 +144,7 @@ pub fn main(command: Command) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            format!("forebay: {error:#}").lines().for_each(|line| eprintln!("{}", escape(line)));
+            format!("forebay: {}", describe(&error)).lines().for_each(|line| eprintln!("{}", escape(line)));
             ExitCode::FAILURE
         }
     }
@@ -192,4 +192,22 @@ fn runtime(has_local_source: bool) -> anyhow::Result<tokio::runtime::Runtime> {
         .thread_stack_size(1 << 20)
         .enable_all()
         .build()?)
+}
+
+/// An error and its causes. Some libraries' errors have the same text as their cause.
+fn describe(error: &anyhow::Error) -> String {
+    let mut causes: Vec<String> = error.chain().map(ToString::to_string).collect();
+    causes.dedup();
+    causes.join(": ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cause_is_printed_once() {
+        let error = anyhow::Error::new(minreq::Error::IoError(std::io::Error::other("refused"))).context("no node");
+        assert_eq!(describe(&error), "no node: refused");
+    }
 }

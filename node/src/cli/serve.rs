@@ -72,7 +72,7 @@ Options of cached exports (sizes such as 512MiB; times such as 500ms, 30, 5m, 2h
                 atime=on|off
   Source        connections=1..16, slots=1..128, timeout=TIME, mountport=N, source_tls=off|on,
                 source_quotas=auto|none, fail_after=never|TIME
-  Discovery     discover=off|on, include=GLOB, exclude=GLOB, rescan=TIME
+  Discovery     discover=off|on, include=GLOB, exclude=GLOB, rescan=TIME, follow_clients=off|on
   Budget        budget=none|bursting:SIZE|elastic|provisioned:SIZE, budget_balance=SIZE, budget_scope=node|cluster
 
 On a client:
@@ -104,7 +104,7 @@ pub struct Arguments {
     /// Read settings and exports from this file; flags override it.
     #[arg(long, value_name = "FILE.toml")]
     config: Option<PathBuf>,
-    /// NFSv4 client lease time [default: 60].
+    /// Lease time of NFSv4 clients, and of NFSv3 clients that hold locks [default: 60].
     #[arg(long, value_name = "N")]
     lease_seconds: Option<u32>,
     /// Grace period for reclaims after a restart [default: the lease time].
@@ -134,7 +134,7 @@ pub struct Arguments {
     /// Keytab with the key of nfs/NAME; enables Kerberos (sec=krb5, krb5i, krb5p).
     #[arg(long, value_name = "FILE")]
     keytab: Option<PathBuf>,
-    /// Memory for cached data and metadata, such as 8GiB [default: a quarter of the machine's memory].
+    /// Memory for cached data and metadata, such as 8GiB [default: a quarter of the machine's or cgroup's memory].
     #[arg(long, value_name = "SIZE")]
     ram_cache: Option<String>,
     /// Directory or block device for the NVMe store, which survives restarts. May be repeated [default: cache in RAM
@@ -193,7 +193,7 @@ pub struct Arguments {
     /// [default: adopt].
     #[arg(long, value_name = "adopt|reclaim", help_heading = "Cluster")]
     failover: Option<String>,
-    /// Time limit for a drain, 10 to 3600 [default: 100].
+    /// Time limit for a drain, 10 to 10800 [default: 100].
     #[arg(long, value_name = "N", help_heading = "Cluster")]
     drain_seconds: Option<u32>,
     /// EC2 instance metadata service, such as http://169.254.169.254; enables lifecycle hooks and draining on

@@ -92,7 +92,8 @@ impl ClusterFlags {
         let mut merged = self.merge_over(file);
         let Some(name) = merged.cluster.clone() else {
             if merged != ClusterFlags::default() {
-                return Err(ConfigError("cluster settings require --cluster NAME".into()));
+                let hint = merged.imds.map_or("", |_| "; --imds is one, and AWS_EC2_METADATA_SERVICE_ENDPOINT sets it");
+                return Err(ConfigError(format!("cluster settings require --cluster NAME{hint}")));
             }
             return Ok(None);
         };

@@ -52,7 +52,7 @@ pub struct Arguments {
     /// One-way latency between cache and source.
     #[arg(long, value_name = "TIME", default_value = "1ms", value_parser = units::duration)]
     source_delay: Duration,
-    /// Bytes per second on each of the four connections between cache and source.
+    /// Bytes per second on each connection between cache and source.
     #[arg(long, value_name = "SIZE", default_value = "30M", value_parser = units::size)]
     source_rate: u64,
     /// Directory for the sample tree and the cache [default: a temporary directory].
@@ -151,7 +151,7 @@ async fn start_source(arguments: &Arguments, tree: &Path, work_dir: &Path) -> an
     let shape = LinkShape { delay: arguments.source_delay, rate: arguments.source_rate.max(1) };
     let proxy = link::start(source.nfs, shape).await?;
     let rate = units::show_size(shape.rate);
-    println!("  {:<22} {:?} each way, {rate}/s on each of four connections", "link to the source", shape.delay);
+    println!("  {:<22} {:?} each way, {rate}/s on each connection", "link to the source", shape.delay);
     tokio::time::sleep(STABLE_VERSION_DELAY).await;
     Ok((source, proxy))
 }
