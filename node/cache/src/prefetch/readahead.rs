@@ -187,6 +187,10 @@ impl Stream {
             self.stride = distance;
             (self.run, self.start, self.bytes) = (0, offset, 0);
         }
+        if offset == self.end {
+            // A read that continues exactly closes the gaps of earlier seeks.
+            self.start = self.start.max(self.end.saturating_sub(self.bytes));
+        }
         (self.start, self.bytes) = (self.start.min(offset), self.bytes.saturating_add(count));
         self.run = self.run.saturating_add(1);
         self.last = offset;
@@ -321,6 +325,13 @@ mod tests {
         };
         let suggested: usize = (0..1000).map(|_| read_tiles()).sum();
         assert!(suggested < 400, "{suggested} chunks for 1000 textures");
+    }
+
+    #[test]
+    fn short_seek_after_a_header_delays_read_ahead_by_one_read() {
+        let mut reads = ReadStreams::default();
+        let starts = [0, 10, 11].map(|index| !reads.on_read(index * MIB, MIB, HUGE.size, MIB, 8).is_empty());
+        assert_eq!(starts, [false, false, true]);
     }
 
     #[test]
