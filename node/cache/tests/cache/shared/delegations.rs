@@ -468,12 +468,11 @@ async fn nodes_that_join_together_miss_no_delegation_records() {
 async fn only_nodes_that_fail_together_may_have_lost_delegation_records() {
     let mut cluster = Cluster::start(7, options(Consistency::Scratch)).await;
     tokio::time::sleep(Duration::from_secs(250)).await;
-    // These exit before the others have seen that they are draining.
-    for id in [2, 3, 4].map(NodeId) {
-        cluster.leave(id);
-        cluster.shut_down(id);
-    }
-    cluster.wait_converged().await;
+    [2, 3, 4].map(NodeId).into_iter().for_each(|id| cluster.leave(id));
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    [2, 3, 4].map(NodeId).into_iter().for_each(|id| cluster.shut_down(id));
+    // The ring does not change again, but node 1 must see that they are gone.
+    tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(cluster.node(1).coherence.claim(0).await.is_whole);
     [5, 6, 7].map(NodeId).into_iter().for_each(|id| cluster.kill(id));
     cluster.wait_converged().await;

@@ -41,9 +41,7 @@ pub(crate) struct RingTransition {
 impl RingTransition {
     /// `view` must be the one that has brought the change. In a later one, a node that has drained looks like a failed one.
     pub(crate) fn new(previous: Option<Arc<Placement>>, current: Arc<Placement>, view: &View) -> Self {
-        let has_drained = |node: &NodeId| {
-            view.departed.contains(node) || view.nodes.get(node).is_some_and(|it| it.state == NodeState::Draining)
-        };
+        let has_drained = |node: &NodeId| view.nodes.get(node).is_some_and(|it| it.state == NodeState::Draining);
         let members = previous.iter().flat_map(|ring| ring.members()).map(|(node, _)| *node);
         let failed = members.filter(|node| !current.contains(*node) && !has_drained(node)).collect();
         let boot_epochs = view.nodes.iter().map(|(node, record)| (*node, record.epoch)).collect();
