@@ -50,13 +50,15 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Prints the progress until the node's port is closed. A node that only fails to respond may still be moving its data.
+/// Prints the progress until the node has stopped. One that only fails to respond may still be moving its data.
 fn follow(mut poll: impl FnMut() -> Result<String, minreq::Error>) -> anyhow::Result<()> {
     let (mut last_printed, mut failures) = (None, 0);
     loop {
         let text = match poll() {
             Ok(text) => text,
             Err(minreq::Error::IoError(error)) if error.kind() == ErrorKind::ConnectionRefused => return Ok(()),
+            // The address of a container disappears with its process.
+            Err(_) if failures > 0 && last_printed == Some((0, Some(100))) => return Ok(()),
             Err(error) if failures == FAILED_POLLS_MAX => {
                 return Err(error)
                     .context("the node no longer responds, and may still be draining; see `forebay node list`");
@@ -85,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_closed_port_shows_that_the_node_has_stopped() {
+    fn timeout_does_not_show_that_the_node_has_stopped() {
         let fail = |kind: ErrorKind| Err(minreq::Error::IoError(kind.into()));
         let mut polls = vec![fail(ErrorKind::ConnectionRefused), Ok("{}".into()), fail(ErrorKind::TimedOut)];
         assert!(follow(|| polls.pop().unwrap()).is_ok() && polls.is_empty());
