@@ -32,10 +32,19 @@ fn tolerated_faults_break_no_rule() {
     survive(0..2, ALL, 6);
 }
 
-#[test]
-fn tolerated_faults_break_no_rule_with_many_seeds() {
-    survive(2..100, ALL, 6);
+/// A seed takes half a minute in a debug build, so these are divided among tests that run in parallel.
+macro_rules! many_seeds {
+    ($($part:ident: $seeds:expr),*) => {
+        $(mod $part {
+            #[test]
+            fn tolerated_faults_break_no_rule_with_many_seeds() {
+                super::survive($seeds, super::ALL, 6);
+            }
+        })*
+    };
 }
+
+many_seeds!(from_2: 2..20, from_20: 20..40, from_40: 40..60, from_60: 60..80, from_80: 80..100);
 
 #[test]
 fn one_seed_gives_one_trace() {
