@@ -53,7 +53,8 @@ check "a node starts with these settings, and stays" sh -c 'systemctl is-active 
 log forebay | tail -n 5
 systemctl stop forebay
 
-# The same unit serves a directory. The disks take the place of the array that the user data names.
+# The same unit serves a directory. The disks take the place of the array that the user data names. Only an export of a
+# file server opens the stores.
 mount -t tmpfs none /srv
 mkdir -p /srv/data /mnt/data
 chmod 1777 /srv/data
@@ -63,6 +64,9 @@ cache = "/dev/md/forebay"
 name = "/data"
 source = "file:///srv/data"
 options = ["no_root_squash"]
+[[export]]
+name = "/cached"
+source = "nfs://127.0.0.1:1/down"
 X
 printf '#!/bin/sh\ntest -e /run/joined\n' >/etc/forebay/pre-start
 printf '#!/bin/sh\nforebay status && touch /run/started\n' >/etc/forebay/post-start
