@@ -184,6 +184,12 @@ impl Farm {
         self.http_get(self.address(node, ADMIN), "/metrics").unwrap_or_default()
     }
 
+    /// The sum of the series that begin with `name`.
+    pub fn metric(&self, node: usize, name: &str) -> f64 {
+        let value = |line: &str| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap();
+        self.metrics(node).lines().filter(|line| line.starts_with(name)).map(value).sum()
+    }
+
     pub fn source_metrics(&self) -> String {
         self.http_get(self.source_admin, "/metrics").unwrap_or_default()
     }

@@ -79,6 +79,59 @@ async fn session_works_over_connections_to_any_node() {
     assert!(relayed, "{}", farm.metrics(1));
 }
 
+/// In a Spot wave, draining nodes count as serving until their own clients have left.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn draining_node_sends_new_clients_past_other_draining_nodes() {
+    let farm = three_nodes(&["--rebalance=off".into()]);
+    let mut writers = Vec::new();
+    for (node, name) in ["a", "b"].into_iter().enumerate() {
+        let session = farm.client(node, name).await;
+        let created =
+            done(&session, ops::at_then("/tree", [ops::create(name, name, open::ACCESS_BOTH), ops::getfh()])).await;
+        let Some(OpReply::GetFh(Ok(file))) = created.last() else { panic!("{created:?}") };
+        let write = vec![ops::putfh(&file.handle), ops::write(stateid(&created), 0, &b"late"[..])];
+        done(&session, write.clone()).await;
+        writers.push((session, write));
+    }
+    farm.freeze_source(true);
+    let mut held = tokio::task::JoinSet::new();
+    for (node, (session, write)) in writers.into_iter().enumerate() {
+        // A WRITE that waits for the source keeps the client at its node. SEQUENCE is counted when that call begins.
+        let sequences = || farm.metric(node, r#"forebay_nfs_operation_seconds_count{operation="SEQUENCE"}"#);
+        let before = sequences();
+        held.spawn(async move { session.try_call(write).await.map(drop) });
+        farm.wait("the call has begun", || sequences() > before);
+        let (is_draining, output) = super::growth::forebay(&farm, node, &["drain", "--no-wait"]);
+        assert!(is_draining, "{output}");
+        farm.wait("the drain has begun", || farm.log(node).contains("moving clients to other nodes"));
+    }
+    for owner in 0..8 {
+        farm.client(0, &format!("new {owner}")).await;
+    }
+    assert_eq!(farm.status(2).unwrap().clients, 8);
+    assert!(held.try_join_next().is_none() && !farm.log(1).contains("drain timed out"), "{}", farm.log(1));
+}
+
+/// A farm nearly always has a client that is migrating, or that has vanished with its node.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_that_await_adoption_begin_no_grace_period_at_a_new_node() {
+    let mut farm = three_nodes(&[]);
+    let (session, opened, _) = holder(&farm, 2, "a").await;
+    farm.kill(2);
+    farm.start(3);
+    farm.wait_for_ring();
+    farm.wait_for_voters();
+    // The leader has set the orphan's deadline by now.
+    farm.start(4);
+    farm.wait_for_ring();
+    let other = farm.client(4, "b").await;
+    std::fs::write(farm.home.path().join("tree/other"), "content").unwrap();
+    assert_eq!(farm.metric(4, "forebay_nfs_grace"), 0.0);
+    done(&other, ops::at_then("/tree", [ops::open("b", "other", open::ACCESS_READ, open::ACCESS_WRITE)])).await;
+    let again = Session::resume(&options(&farm, 4, "a"), session.clientid, session.sequence + 1).await.unwrap();
+    done(&again, file(ops::read(Stateid { seqid: 0, ..opened }, 0, 100))).await;
+}
+
 /// The home node is killed. The client fails over with its client ID, opens and locks, and reclaims nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_fails_over_with_its_opens_and_locks() {

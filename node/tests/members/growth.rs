@@ -14,15 +14,6 @@ use crate::{
     farm::{Farm, done},
 };
 
-fn metric(farm: &Farm, node: usize, name: &str) -> f64 {
-    let metrics = farm.metrics(node);
-    metrics
-        .lines()
-        .filter(|line| line.starts_with(name))
-        .map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap())
-        .sum()
-}
-
 pub(crate) fn forebay(farm: &Farm, node: usize, arguments: &[&str]) -> (bool, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_forebay"));
     let output = command.args(arguments).arg(format!("--admin={}", farm.admin(node))).output().unwrap();
@@ -61,10 +52,10 @@ async fn filehandle_table_rows_are_removed_only_with_their_files() {
     )
     .await;
     tokio::task::block_in_place(|| {
-        farm.wait("two rows are removed", || metric(&farm, 0, "forebay_handles_removed_total") >= 2.0)
+        farm.wait("two rows are removed", || farm.metric(0, "forebay_handles_removed_total") >= 2.0)
     });
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(metric(&farm, 0, "forebay_handles_removed_total"), 2.0);
+    assert_eq!(farm.metric(0, "forebay_handles_removed_total"), 2.0);
     for (handle, expected) in handles.iter().zip([Status::Stale, Status::Stale, Status::Ok, Status::Ok, Status::Ok]) {
         assert_eq!(status(&user, [ops::putfh(handle), ops::getattr(&[Attr::Size])]).await, expected);
     }
@@ -107,7 +98,7 @@ async fn cluster_budget_limits_all_nodes_together_and_survives_node_failure() {
     write(2, "/burst", 1 << 20, &|written| written >= 100.0 * MIB).await;
     tokio::time::sleep(Duration::from_secs(2)).await;
     farm.kill(2);
-    let spent = 10_240.0 - metric(&farm, 0, "forebay_budget_balance_bytes") / MIB;
+    let spent = 10_240.0 - farm.metric(0, "forebay_budget_balance_bytes") / MIB;
     assert!((40.0..=101.0).contains(&spent), "another node's balance lacks {spent} of the 100 MiB that were written");
 }
 

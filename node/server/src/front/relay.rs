@@ -37,7 +37,7 @@ use ring::{
     hmac,
     rand::{SecureRandom as _, SystemRandom},
 };
-use tokio::{net::TcpStream, sync::mpsc};
+use tokio::{net::TcpStream, sync::mpsc, time::timeout};
 
 use super::{
     outcome::Outcome,
@@ -75,8 +75,10 @@ const MAC_BYTES: usize = 32;
 /// Maximum length of an address as text, alone and with the certificate's names.
 const ADDRESS_MAX: usize = 64;
 const NAMES_MAX: usize = 32 << 10;
-/// Timeout for establishing a link. A live node on the same network responds sooner.
+/// TCP connect timeout. The kernel of a node on the same network responds sooner, however busy the node is.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for the round trips of a link's handshake. A busy node must meet it, because the next attempt starts afresh.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a call waits for a home node: longer than a failed node's lease plus an election.
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The retry delay.
@@ -225,22 +227,24 @@ impl Relay {
     pub async fn route(&self, server: &Arc<Server>, record: &Bytes, operations: &Bytes) -> Routed {
         let mut name = Vec::new();
         let Some(subject) = self.subject(operations, &mut name) else { return Routed::Here };
-        let (began, mut is_current) = (Instant::now(), false);
+        let (began, mut is_current, mut failures) = (Instant::now(), false, 0);
         loop {
-            match locate(server, subject) {
+            match locate(server, subject, failures) {
                 Route::Local if is_current || is_local(server, subject) => return Routed::Here,
                 // This replica knows no home node, but it may be lagging.
                 Route::Local => is_current = server.plane.catch_up().await.is_ok() || began.elapsed() > ROUTE_TIMEOUT,
                 Route::Remote(..) if self.is_relayed() => return Routed::Answered(refusal(record)),
                 Route::Remote(node, address) => {
-                    match self.forward(server, subject, Target { node, address }, record).await {
-                        Some(reply) => return Routed::Answered(reply),
-                        None => tokio::time::sleep(RETRY_DELAY).await,
+                    let route = || locate(server, subject, failures);
+                    if let Some(reply) = self.forward(server, route, Target { node, address }, record).await {
+                        return Routed::Answered(reply);
                     }
+                    failures += 1;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 Route::Orphaned(client) => match server.adopt(client).await {
                     // The client was not adopted and has to reclaim, which the reply from this node tells it.
-                    Ok(()) if matches!(locate(server, subject), Route::Orphaned(_)) => return Routed::Here,
+                    Ok(()) if matches!(locate(server, subject, failures), Route::Orphaned(_)) => return Routed::Here,
                     Ok(()) => {}
                     Err(_) => tokio::time::sleep(RETRY_DELAY).await,
                 },
@@ -255,7 +259,7 @@ impl Relay {
     pub fn is_here(&self, server: &Server, operations: &[u8]) -> bool {
         let mut name = Vec::new();
         let subject = self.subject(operations, &mut name);
-        subject.is_none_or(|subject| locate(server, subject) == Route::Local && is_local(server, subject))
+        subject.is_none_or(|subject| locate(server, subject, 0) == Route::Local && is_local(server, subject))
     }
 
     /// Returns the routing key of a call. A client owner gets its TLS suffix.
@@ -269,11 +273,11 @@ impl Relay {
         }
     }
 
-    /// Relays the call. Returns `None` if there is no reply and the call has to be routed again.
+    /// Relays the call, for as long as `route` leads to the target. Returns `None` if it has to be routed again.
     async fn forward(
         &self,
         server: &Arc<Server>,
-        subject: RoutingKey<'_>,
+        route: impl Fn() -> Route,
         Target { node, address }: Target,
         record: &Bytes,
     ) -> Option<Encoded> {
@@ -285,7 +289,7 @@ impl Relay {
         let links = server.links().filter(|_| client.tls.is_some() || is_vouched);
         let key = (address, links.is_some());
         let mut home_changed = std::pin::pin!(async {
-            while matches!(locate(server, subject), Route::Remote(_, current) if current == address) {
+            while matches!(route(), Route::Remote(_, current) if current == address) {
                 tokio::time::sleep(HOME_CHECK_INTERVAL).await;
             }
         });
@@ -336,8 +340,7 @@ impl Relay {
         if let Some(link) = links.get(&key) {
             return Some(link.clone());
         }
-        let connecting = connect(server, to, client, tls_links);
-        let link = Arc::new(tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.ok()??);
+        let link = Arc::new(connect(&self::key(server), to, client, tls_links).await?);
         tokio::spawn(forward_callbacks(link.calls(), Arc::downgrade(&link), self.callbacks.clone()));
         links.insert(key, link.clone());
         Some(link)
@@ -430,15 +433,21 @@ struct Target {
 }
 
 /// Connects to a node's NFS port and performs the relay handshake, over TLS if `tls_links` is given.
-async fn connect(
-    server: &Server,
-    Target { node, address }: Target,
+async fn connect(key: &hmac::Key, to: Target, client: &Client, tls_links: Option<&Links>) -> Option<Connection> {
+    let tcp = timeout(CONNECT_TIMEOUT, TcpStream::connect(to.address)).await.ok()?.ok()?;
+    timeout(HANDSHAKE_TIMEOUT, open_link(key, to.node, tcp, client, tls_links)).await.ok()?
+}
+
+async fn open_link(
+    key: &hmac::Key,
+    node: NodeId,
+    tcp: TcpStream,
     client: &Client,
     tls_links: Option<&Links>,
 ) -> Option<Connection> {
     let link = match tls_links {
-        Some(links) => connect_tls(links, node, address).await.ok()?,
-        None => Connection::connect(address, Credential::None).await.ok()?,
+        Some(links) => start_tls(links, node, tcp).await.ok()?,
+        None => Connection::over(tcp, Credential::None).ok()?,
     };
     let call = |procedure, arguments: &dyn Fn(&mut Writer)| {
         let mut writer = Writer::with_capacity(160);
@@ -451,7 +460,7 @@ async fn connect(
     let names = client.tls.iter().flat_map(|tls| tls.names());
     names.for_each(|name| claim.extend(["\n", name]));
     let is_encrypted = client.tls.is_some();
-    let mac = hmac::sign(&key(server), &message(&challenge, claim.as_bytes(), is_encrypted));
+    let mac = hmac::sign(key, &message(&challenge, claim.as_bytes(), is_encrypted));
     let write_claim = |writer: &mut Writer| {
         writer.opaque(claim.as_bytes());
         writer.raw(mac.as_ref());
@@ -482,8 +491,7 @@ fn header(xid: u32, procedure: u32) -> CallHeader {
 }
 
 /// Opens a link with mutual TLS. A node of a release without this gets no calls from TLS clients.
-async fn connect_tls(links: &Links, node: NodeId, address: SocketAddr) -> io::Result<Connection> {
-    let mut tcp = TcpStream::connect(address).await?;
+async fn start_tls(links: &Links, node: NodeId, mut tcp: TcpStream) -> io::Result<Connection> {
     tcp.set_nodelay(true)?;
     let mut writer = Writer::with_capacity(64);
     header(0, ENCRYPT).encode(&mut writer);
@@ -517,4 +525,45 @@ fn refusal(record: &Bytes) -> Encoded {
 fn is_refused(reply: &Bytes) -> bool {
     let header = Reply::decode(Reader::new(reply.clone())).map(|reply| reply.header);
     header.is_err() || header == Ok(ReplyHeader::Accepted(AcceptStatus::SystemError))
+}
+
+#[cfg(test)]
+mod tests {
+    use forebay_fixtures::virtual_time;
+    use forebay_proto::rpc::marker;
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::TcpListener,
+    };
+
+    use super::*;
+
+    /// Accepts every step of one handshake, each after `delay`.
+    async fn home_node(listener: TcpListener, delay: Duration) -> io::Result<()> {
+        let (mut socket, _) = listener.accept().await?;
+        loop {
+            let mut call = vec![0; socket.read_u32().await? as u16 as usize];
+            socket.read_exact(&mut call).await?;
+            tokio::time::sleep(delay).await;
+            let xid = u32::from_be_bytes(*call.first_chunk().unwrap());
+            let header = ReplyHeader::Accepted(AcceptStatus::Success).without_results(xid).to_bytes();
+            let reply = [&marker(header.len() + CHALLENGE_BYTES)[..], &header, &[0; CHALLENGE_BYTES]].concat();
+            socket.write_all(&reply).await?;
+        }
+    }
+
+    #[test]
+    fn link_is_opened_to_a_busy_node_and_given_up_at_a_silent_one() {
+        virtual_time::test(|| async {
+            tokio::spawn(virtual_time::pace());
+            for (seconds, is_opened) in [(2, true), (1_000, false)] {
+                let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+                let to = Target { node: NodeId(1), address: listener.local_addr().unwrap() };
+                tokio::spawn(home_node(listener, Duration::from_secs(seconds)));
+                let (key, client) =
+                    (hmac::Key::new(hmac::HMAC_SHA256, b"key"), Client { address: to.address.ip(), tls: None });
+                assert_eq!(connect(&key, to, &client, None).await.is_some(), is_opened, "{seconds} s for each reply");
+            }
+        });
+    }
 }

@@ -10,6 +10,7 @@ use forebay_meta::{
     state::{Home, NodeId, NodeRecord, NodeState},
 };
 use forebay_proto::nfs4::{ClientId, OpNumber, SessionId};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::server::Server;
 
@@ -55,8 +56,8 @@ impl<'a> RoutingKey<'a> {
     }
 }
 
-/// Routes a call using this node's replica of the metadata store.
-pub fn locate(server: &Server, key: RoutingKey<'_>) -> Route {
+/// Routes a call using this node's replica of the metadata store. `failures` counts the attempts to relay it so far.
+pub fn locate(server: &Server, key: RoutingKey<'_>, failures: u64) -> Route {
     if let RoutingKey::Session(session) = key {
         let epoch = epoch_of(session);
         return if epoch == server.home().epoch { Route::Local } else { by_epoch(server, epoch) };
@@ -76,13 +77,13 @@ pub fn locate(server: &Server, key: RoutingKey<'_>) -> Route {
             (RoutingKey::Client(client), Some(record))
                 if state.is_vacant(record.home) || server.is_assigned_here(record) =>
             {
-                successor(server, state, client.0).unwrap_or(Route::Orphaned(client))
+                successor(server, state, client.0.wrapping_add(failures)).unwrap_or(Route::Orphaned(client))
             }
             (_, Some(record)) if state.is_alive(record.home) => by_home(server, state, record.home),
             // An unconfirmed client belongs to the node whose boot epoch is in its client ID.
             (RoutingKey::Client(client), None) => by_epoch_in(server, state, (client.0 >> 32) as u32),
             (RoutingKey::Owner(owner), _) => {
-                successor(server, state, xxhash_rust::xxh3::xxh3_64(owner)).unwrap_or(Route::Local)
+                successor(server, state, xxh3_64(owner).wrapping_add(failures)).unwrap_or(Route::Local)
             }
             _ => Route::Local,
         }
@@ -121,15 +122,17 @@ fn address(node: &NodeRecord) -> Option<SocketAddr> {
     node.description.nfs.parse().ok()
 }
 
-/// If this node is draining, picks another serving node, always the same for one client. Returns `None` if this node is
-/// not draining or is alone.
-fn successor(server: &Server, state: &State, client: u64) -> Option<Route> {
+/// If this node is draining, picks another serving node. Returns `None` if this node is not draining or is alone.
+///
+/// The metadata store shows a draining node as serving until its clients have left. Such a node refuses the call, so
+/// `choice` must differ in the next attempt.
+fn successor(server: &Server, state: &State, choice: u64) -> Option<Route> {
     if !server.is_draining() {
         return None;
     }
     let others = state.nodes.iter().filter(|(id, node)| *id != server.home().node && node.state == NodeState::Serving);
     let others: Vec<_> = others.filter_map(|(id, node)| Some((id, address(node)?))).collect();
-    let chosen = others.get((client % others.len().max(1) as u64) as usize)?;
+    let chosen = others.get((choice % others.len().max(1) as u64) as usize)?;
     Some(Route::Remote(chosen.0, chosen.1))
 }
 
