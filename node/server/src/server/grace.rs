@@ -10,7 +10,7 @@ use super::Server;
 use crate::state::{
     Now,
     clients::ClientShared,
-    grace::{ClusterRecovery, Grace, LockingRequest},
+    grace::{Grace, LockingRequest},
     recovery::Recovery,
 };
 
@@ -21,20 +21,17 @@ pub(super) fn at_start(metadata: &MetadataStore, node: NodeId, grace_ms: u64) ->
         let local = state.clients.iter().filter(|record| record.home.node == node);
         local.map(|record| record.owner.0.clone()).collect()
     });
-    // Clients whose home node is gone for good may reclaim at any node.
-    let cluster = metadata.read(|state| ClusterRecovery {
-        orphans: state.clients.reclaiming(),
-        awaits_unrecorded: state.awaits_restored_clients(),
-    });
+    // Restored clients may reclaim at any node.
+    let restored = metadata.read(|state| state.awaits_restored_clients().then(|| state.clients.reclaiming()));
     let recovery = Recovery::new(expected, Now(grace_ms));
     if recovery.in_grace() {
         let (clients, seconds) = (recovery.expected(), grace_ms / 1000);
         tracing::info!(clients, seconds, "grace period: clients from before the restart may reclaim");
     }
-    if cluster.orphans > 0 {
-        tracing::info!(clients = cluster.orphans, "grace period: orphaned clients may reclaim");
+    if let Some(clients) = restored {
+        tracing::info!(clients, "grace period: orphaned clients may reclaim");
     }
-    Grace::new(recovery, cluster)
+    Grace::new(recovery, restored.is_some())
 }
 
 impl Server {

@@ -12,15 +12,6 @@ use parking_lot::Mutex;
 
 use super::{Now, recovery::Recovery};
 
-/// What the metadata store shows when the server starts.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct ClusterRecovery {
-    /// The number of orphaned clients that may reclaim.
-    pub(crate) orphans: usize,
-    /// The store was just restored from a backup, so clients without a record may have state.
-    pub(crate) awaits_unrecorded: bool,
-}
-
 /// An OPEN, LOCK or LOCKT, as far as the grace period depends on it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LockingRequest {
@@ -49,11 +40,12 @@ pub(crate) struct Grace {
 }
 
 impl Grace {
-    /// The state at start-up. The grace period is active if any client may reclaim.
-    pub(crate) fn new(recovery: Recovery, cluster: ClusterRecovery) -> Self {
+    /// The state at start-up. `awaits_unrecorded`: the metadata store was restored from a backup, so its clients have
+    /// state that it does not know. Other orphans begin no grace period until one of them asks to reclaim.
+    pub(crate) fn new(recovery: Recovery, awaits_unrecorded: bool) -> Self {
         Self {
-            is_active: AtomicBool::new(recovery.in_grace() || cluster.orphans > 0),
-            awaits_unrecorded: cluster.awaits_unrecorded,
+            is_active: AtomicBool::new(recovery.in_grace() || awaits_unrecorded),
+            awaits_unrecorded,
             recovery: Mutex::new(recovery),
         }
     }
@@ -104,13 +96,13 @@ impl Grace {
 mod tests {
     use super::*;
 
-    fn expecting(owners: &[u8], cluster: ClusterRecovery) -> Grace {
-        Grace::new(Recovery::new(owners.iter().map(|owner| vec![*owner]), Now(100)), cluster)
+    fn expecting(owners: &[u8], awaits_unrecorded: bool) -> Grace {
+        Grace::new(Recovery::new(owners.iter().map(|owner| vec![*owner]), Now(100)), awaits_unrecorded)
     }
 
     #[test]
     fn grace_stays_active_after_the_last_reclaim_until_it_is_ended() {
-        let grace = expecting(&[1, 2], ClusterRecovery::default());
+        let grace = expecting(&[1, 2], false);
         assert!(!grace.finish_reclaim(&[1]));
         assert!(!grace.finish_reclaim(&[3]), "an unknown owner does not count");
         assert_eq!(grace.remaining(Now(40)), Remaining { clients: 1, ms: 60 });
@@ -123,7 +115,7 @@ mod tests {
 
     #[test]
     fn grace_may_end_at_its_deadline() {
-        let grace = expecting(&[1], ClusterRecovery::default());
+        let grace = expecting(&[1], false);
         assert!(!grace.tick(Now(99)));
         assert!(grace.tick(Now(100)));
         assert_eq!(grace.remaining(Now(100)), Remaining { clients: 0, ms: 0 });
@@ -131,8 +123,8 @@ mod tests {
 
     #[test]
     fn orphans_begin_grace_without_local_clients() {
-        assert!(expecting(&[], ClusterRecovery { orphans: 1, awaits_unrecorded: false }).is_active());
-        let grace = expecting(&[], ClusterRecovery::default());
+        assert!(expecting(&[], true).is_active());
+        let grace = expecting(&[], false);
         assert!(!grace.is_active() && !grace.tick(Now(0)));
         grace.begin_for_orphans();
         assert!(grace.is_active() && grace.tick(Now(0)), "only the metadata store delays the end");
@@ -146,10 +138,10 @@ mod tests {
             LockingRequest { is_reclaiming: true, ..plain },
             LockingRequest { are_locks_reserved: false, ..plain },
         ];
-        let grace = expecting(&[1], ClusterRecovery::default());
+        let grace = expecting(&[1], false);
         assert!(!grace.blocks(plain));
         assert!(others.iter().all(|request| grace.blocks(*request)));
-        let restored = expecting(&[], ClusterRecovery { orphans: 1, awaits_unrecorded: true });
+        let restored = expecting(&[], true);
         assert!(restored.blocks(plain));
         restored.end();
         assert!(!restored.blocks(plain) && !others.iter().any(|request| restored.blocks(*request)));

@@ -85,12 +85,12 @@ mod tests {
     use forebay_meta::state::{Bytes, ClientRecord, Home};
 
     use super::*;
-    use crate::state::{Now, grace::ClusterRecovery, recovery::Recovery};
+    use crate::state::{Now, recovery::Recovery};
 
     const CLIENT: ClientId = ClientId(7);
 
     fn no_grace() -> Grace {
-        Grace::new(Recovery::new([], Now(0)), ClusterRecovery::default())
+        Grace::new(Recovery::new([], Now(0)), false)
     }
 
     #[test]
