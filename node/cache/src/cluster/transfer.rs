@@ -35,7 +35,7 @@ use super::{
 /// The limits of one offer. Little is lost if a node runs out of time during one.
 const OFFER_CHUNKS: usize = 512;
 const OFFER_BYTES: u64 = 32 << 20;
-/// The chunks that a receiver fetches concurrently from one sender.
+/// The chunks that a receiver fetches concurrently. Senders share them, but each gets at least one.
 const CONCURRENT_FETCHES: usize = 8;
 /// The time between two searches for chunks that need a copy. They also take at most `1 / SCAN_SHARE` of a core.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
@@ -102,6 +102,8 @@ pub struct Transfers {
     moves: AtomicU64,
     progress: Mutex<Option<MoveProgress>>,
     is_leaving: AtomicBool,
+    /// Has a clone for each offer that this node is receiving.
+    receiving: Arc<()>,
     received_bytes: Counter,
     cross_zone: CrossZoneMeter,
 }
@@ -147,6 +149,7 @@ impl Transfers {
             moves,
             progress,
             is_leaving: false.into(),
+            receiving: Arc::default(),
             received_bytes,
             cross_zone,
         })
@@ -335,7 +338,63 @@ impl Service<Offer> for Transfers {
         if chunks.len() > OFFER_CHUNKS {
             return None;
         }
-        let received = stream::iter(chunks).map(|chunk| self.receive(from, chunk)).buffer_unordered(CONCURRENT_FETCHES);
+        // More fetches would only queue, at the network, the disk or the processors, in front of clients' calls.
+        let receiving = self.receiving.clone();
+        let share = (CONCURRENT_FETCHES / (Arc::strong_count(&receiving) - 1)).max(1);
+        let received = stream::iter(chunks).map(|chunk| self.receive(from, chunk)).buffer_unordered(share);
         Some(!self.is_leaving.load(Relaxed) && received.all(std::future::ready).await)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{collections::VecDeque, future::pending};
+
+    use bytes::Bytes;
+    use forebay_cluster::control::{CallError, Control};
+    use forebay_store::{CacheOptions, StoreOptions};
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    /// Peers that never respond. Each request has a clone of the `Arc`.
+    struct Busy(Arc<()>);
+
+    #[async_trait]
+    impl Control for Busy {
+        async fn call(&self, _: NodeId, _: Topic, _: Bytes, _: Duration) -> Result<Bytes, CallError> {
+            pending().await
+        }
+    }
+
+    #[async_trait]
+    impl ChunkPeers for Busy {
+        async fn fetch(&self, _: NodeId, _: u64, _: ChunkKey, _: u64, _: bool) -> PeerFetch {
+            let _request = self.0.clone();
+            pending().await
+        }
+
+        fn usual_time(&self, _: NodeId) -> Option<Duration> {
+            None
+        }
+    }
+
+    #[tokio::test]
+    async fn senders_share_the_fetches_of_a_receiver() {
+        let (directory, peers) = (tempfile::tempdir().unwrap(), Arc::new(Busy(Arc::default())));
+        let store = Some(StoreOptions { bytes: Some(256 << 20), ..StoreOptions::at(directory.path()) });
+        let cache = Cache::open(CacheOptions { store, ..CacheOptions::ram(1 << 20) }).unwrap();
+        let transfers = Transfers::new(cache, peers.clone(), Coherence::new(NodeId(1), 1, peers.clone()));
+        let chunk = |index| Offered { file: 1, version: 1, index, length: 1, export: 1, expires: None, claim: 1 };
+        for (senders, expected) in [(1, 8), (4, 8), (12, 12)] {
+            let mut offers = VecDeque::new();
+            // Each sender follows its first offer with a second.
+            for _ in 0..2 * senders {
+                offers.truncate(senders - 1);
+                offers.push_front(transfers.handle(NodeId(2), Offer((0..32).map(chunk).collect())));
+                assert!((&mut offers[0]).now_or_never().is_none());
+            }
+            assert_eq!(Arc::strong_count(&peers.0) - 1, expected, "{senders} senders");
+        }
     }
 }
