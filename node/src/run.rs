@@ -57,6 +57,7 @@ pub struct Node {
     pub(crate) recovery: Option<Arc<Recovery>>,
     drain: CancellationToken,
     tasks: BackgroundTasks,
+    api: BackgroundTasks,
     /// The state behind the health check.
     pub health: Arc<Health>,
     drain_timeout: Duration,
@@ -193,7 +194,7 @@ async fn start_on(
         membership::record_cache_size(cluster, &config, &network).await;
         cluster.serve();
     }
-    let tasks = BackgroundTasks::start((&config, interop), state, listeners, nfs_address, floating.clone());
+    let (tasks, api) = BackgroundTasks::start((&config, interop), state, listeners, nfs_address, floating.clone());
     let drain = CancellationToken::new();
     let nfs_task = tokio::spawn({
         let (proxies, server, drain) = (interop.trusted_proxies.clone(), server.clone(), drain.clone());
@@ -211,6 +212,7 @@ async fn start_on(
         recovery: None,
         drain,
         tasks,
+        api,
         health,
         is_leaving: false,
         hurry: CancellationToken::new(),
@@ -316,6 +318,8 @@ impl Node {
                 }
             }
         }
+        // Not earlier, because `forebay drain` reports the end of the node once its admin port is closed.
+        self.api.stop().await;
         self.network.close().await;
         self.server.plane.close().await;
         if let Some(tracing) = self.tracing {
