@@ -52,7 +52,7 @@ if (($${#missing[@]})); then \
   apt-get -q install -y --no-install-recommends -o "DPkg::Path=$$quiet:/usr/sbin:/usr/bin:/sbin:/bin" "$${missing[@]}"; fi
 endef
 
-.PHONY: help demo check test test-long build-tests test-fleet test-kernels pictures simulate public-api nextest bench bench-distance farm-day dist licenses fmt deps-build deps-test deps-fleet deps-containers deps-bench deps-dist cargo
+.PHONY: help demo check test test-long build-tests test-fleet test-kernels pictures simulate public-api nextest bench bench-distance farm-day figures dist licenses fmt deps-build deps-test deps-fleet deps-containers deps-bench deps-dist cargo
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -114,6 +114,11 @@ bench-distance: deps-test ## benchmark real jobs with a distant source against k
 farm-day: deps-test ## run a day of a farm in 30 minutes, into bench-results/farm-day/; takes ARGS, such as ARGS="--seed 2"
 	$(RELEASED) $(CARGO) build --release --locked -p forebay-node -p forebay-benches --bin forebay --bin forebay-benches
 	$(BUILD)/release/forebay-benches farm-day $(ARGS)
+
+figures: deps-test deps-bench ## measure this commit, and regenerate the tables and charts of benches/README.md (about two hours)
+	@$(call install,$(DISTANCE_PACKAGES))
+	$(RELEASED) $(CARGO) build --release --locked -p forebay-node -p forebay-benches --bin forebay --bin forebay-benches
+	$(BUILD)/release/forebay-benches figures
 
 dist: deps-build deps-dist ## build .deb, .rpm, archive, container image, SBOM and checksums into dist/; ARCH=aarch64 or x86_64 (default: this machine's)
 	PATH="$(abspath $(DIST_TOOLS))/bin:$$PATH" deploy/packages/build dist $(ARCH)

@@ -5,7 +5,7 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use anyhow::Result;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
-use crate::{cached, compare, day, distance, full, peer, report::Name, simulation, suites, workloads::Kind};
+use crate::{cached, compare, day, distance, figures, full, peer, report::Name, simulation, suites, workloads::Kind};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -111,6 +111,8 @@ pub enum Command {
     Farm(distance::farm::Options),
     /// Run a day of a farm in 30 minutes: 300 clients, a full cache, releases, and a fleet that scales and fails.
     FarmDay(day::Options),
+    /// Measure everything that benches/README.md shows, and rewrite its tables and charts.
+    Figures(figures::Options),
     /// Read more than the NVMe stores hold, in several patterns or from a trace, beside simulated eviction policies.
     Full(full::Options),
     /// Measure cold reads from a source that delivers 1, 4 and 40 MB/s, through one node and through three.

@@ -13,6 +13,7 @@ mod echo;
 mod encrypted;
 mod engine;
 mod exports;
+mod figures;
 mod full;
 mod handles;
 mod idle;
@@ -67,6 +68,7 @@ fn main() -> Result<()> {
         Command::Distance(options) => distance::run(&options),
         Command::Farm(options) => distance::farm::run(&options),
         Command::FarmDay(options) => day::run(&options),
+        Command::Figures(options) => figures::run(&options),
         Command::Full(options) => full::run(&options),
         Command::Handles { files } => handles::run(files),
         Command::Exports { count } => exports::run(count.into()),

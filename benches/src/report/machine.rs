@@ -50,6 +50,11 @@ impl Machine {
         }
     }
 
+    pub(crate) fn describe(&self) -> String {
+        let memory = super::bytes(self.memory_bytes as f64);
+        format!("{} CPUs ({}), {memory} of memory, Linux {}", self.processors, self.model, self.kernel)
+    }
+
     /// Returns warnings about conditions that make the results unreliable.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
@@ -67,7 +72,7 @@ impl Machine {
 }
 
 fn commit() -> String {
-    let describe = ["describe", "--always", "--dirty"];
+    let describe = ["describe", "--always", "--dirty", "--exclude=*"];
     let output = Command::new("git").args(describe).stderr(std::process::Stdio::null()).output();
     let output = output.ok().filter(|output| output.status.success());
     output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned()).unwrap_or_default()

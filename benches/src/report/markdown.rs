@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
-use super::{Machine, Part, Table, Target, format};
+use super::{Machine, Part, Table, Target};
 
 pub fn report(parts: &[Part]) -> String {
     let mut text = String::from("# Forebay benchmark results\n\n");
@@ -61,7 +61,7 @@ fn section(part: &Part, text: &mut String) {
     let _ = writeln!(text, "- {}", describe_machine(&part.machine));
 }
 
-fn write_table(table: &Table, text: &mut String) {
+pub(crate) fn write_table(table: &Table, text: &mut String) {
     let _ = writeln!(text, "**{}**\n", escaped(&table.title));
     let line = |cells: &[String]| {
         let cells: Vec<String> = cells.iter().map(|cell| escaped(cell)).collect();
@@ -79,13 +79,10 @@ fn write_table(table: &Table, text: &mut String) {
 fn describe_machine(machine: &Machine) -> String {
     let commit = if machine.commit.is_empty() { "unknown" } else { &machine.commit };
     format!(
-        "{}; {} CPUs ({}), {} of memory, Linux {}; Forebay at {commit}; load {:.2} before the run.",
+        "{}; {}; Forebay at {commit}; load {:.2} before the run.",
         machine.when,
-        machine.processors,
-        machine.model,
-        format::bytes(machine.memory_bytes as f64),
-        machine.kernel,
-        machine.load_average,
+        machine.describe(),
+        machine.load_average
     )
 }
 

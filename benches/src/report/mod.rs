@@ -6,7 +6,7 @@
 mod chart;
 mod format;
 mod machine;
-mod markdown;
+pub(crate) mod markdown;
 mod name;
 mod plot;
 
@@ -102,6 +102,12 @@ impl Part {
         write(&directory.join("report.md"), &markdown::report(&parts))
     }
 
+    pub(crate) fn target_table(&self) -> Table {
+        let mut table = Table::new("Targets", &["target", "measured", "verdict"]);
+        self.targets.iter().for_each(|it| table.row([it.what.clone(), it.measured.clone(), it.verdict().into()]));
+        table
+    }
+
     fn file(&self, directory: &Path) -> PathBuf {
         directory.join(format!("{}.json", self.name))
     }
@@ -152,7 +158,7 @@ impl Target {
 }
 
 /// Reads all parts in a directory, in report order. Other files are ignored.
-fn read_all(directory: &Path) -> Result<Vec<Part>> {
+pub(crate) fn read_all(directory: &Path) -> Result<Vec<Part>> {
     let mut parts = Vec::new();
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
