@@ -298,6 +298,7 @@ impl Relay {
             biased;
             link = self.link(server, Target { node, address }, &client, links) => link?,
             () = &mut home_changed => return None,
+            () = tokio::time::sleep(ROUTE_TIMEOUT) => return None,
         };
         let reply = tokio::select! {
             reply = link.raw(record.clone().into()) => reply.ok(),
