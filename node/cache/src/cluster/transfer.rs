@@ -35,8 +35,10 @@ use super::{
 /// The limits of one offer. Little is lost if a node runs out of time during one.
 const OFFER_CHUNKS: usize = 512;
 const OFFER_BYTES: u64 = 32 << 20;
-/// The chunks that a receiver fetches concurrently. Senders share them, but each gets at least one.
+/// The chunks that a receiver fetches concurrently. Senders share them.
 const CONCURRENT_FETCHES: usize = 8;
+/// An offer gets more than its share if it would otherwise take more round trips than this, and might time out.
+const OFFER_ROUND_TRIPS: usize = 32;
 /// The time between two searches for chunks that need a copy. They also take at most `1 / SCAN_SHARE` of a core.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 const SCAN_SHARE: u32 = 100;
@@ -340,7 +342,8 @@ impl Service<Offer> for Transfers {
         }
         // More fetches would only queue, at the network, the disk or the processors, in front of clients' calls.
         let receiving = self.receiving.clone();
-        let share = (CONCURRENT_FETCHES / (Arc::strong_count(&receiving) - 1)).max(1);
+        let share = CONCURRENT_FETCHES / (Arc::strong_count(&receiving) - 1);
+        let share = share.max(chunks.len().div_ceil(OFFER_ROUND_TRIPS)).clamp(1, CONCURRENT_FETCHES);
         let received = stream::iter(chunks).map(|chunk| self.receive(from, chunk)).buffer_unordered(share);
         Some(!self.is_leaving.load(Relaxed) && received.all(std::future::ready).await)
     }
@@ -386,12 +389,12 @@ mod tests {
         let cache = Cache::open(CacheOptions { store, ..CacheOptions::ram(1 << 20) }).unwrap();
         let transfers = Transfers::new(cache, peers.clone(), Coherence::new(NodeId(1), 1, peers.clone()));
         let chunk = |index| Offered { file: 1, version: 1, index, length: 1, export: 1, expires: None, claim: 1 };
-        for (senders, expected) in [(1, 8), (4, 8), (12, 12)] {
+        for (senders, chunks, expected) in [(1, 32, 8), (4, 32, 8), (12, 32, 12), (4, 512, 32)] {
             let mut offers = VecDeque::new();
             // Each sender follows its first offer with a second.
             for _ in 0..2 * senders {
                 offers.truncate(senders - 1);
-                offers.push_front(transfers.handle(NodeId(2), Offer((0..32).map(chunk).collect())));
+                offers.push_front(transfers.handle(NodeId(2), Offer((0..chunks).map(chunk).collect())));
                 assert!((&mut offers[0]).now_or_never().is_none());
             }
             assert_eq!(Arc::strong_count(&peers.0) - 1, expected, "{senders} senders");
