@@ -57,7 +57,8 @@ pub struct Node {
     pub(crate) recovery: Option<Arc<Recovery>>,
     drain: CancellationToken,
     tasks: BackgroundTasks,
-    api: BackgroundTasks,
+    /// Keeps the admin port bound after the API has stopped, because `forebay drain` takes a refusal for the node's end.
+    admin_socket: std::os::fd::OwnedFd,
     /// The state behind the health check.
     pub health: Arc<Health>,
     drain_timeout: Duration,
@@ -194,7 +195,8 @@ async fn start_on(
         membership::record_cache_size(cluster, &config, &network).await;
         cluster.serve();
     }
-    let (tasks, api) = BackgroundTasks::start((&config, interop), state, listeners, nfs_address, floating.clone());
+    let admin_socket = std::os::fd::AsFd::as_fd(&listeners.admin).try_clone_to_owned()?;
+    let tasks = BackgroundTasks::start((&config, interop), state, listeners, nfs_address, floating.clone());
     let drain = CancellationToken::new();
     let nfs_task = tokio::spawn({
         let (proxies, server, drain) = (interop.trusted_proxies.clone(), server.clone(), drain.clone());
@@ -212,7 +214,7 @@ async fn start_on(
         recovery: None,
         drain,
         tasks,
-        api,
+        admin_socket,
         health,
         is_leaving: false,
         hurry: CancellationToken::new(),
@@ -318,8 +320,7 @@ impl Node {
                 }
             }
         }
-        // Not earlier, because `forebay drain` reports the end of the node once its admin port is closed.
-        self.api.stop().await;
+        drop(self.admin_socket);
         self.network.close().await;
         self.server.plane.close().await;
         if let Some(tracing) = self.tracing {

@@ -92,7 +92,7 @@ fn follow(epoch: Option<u64>, mut poll: impl FnMut() -> Poll) -> anyhow::Result<
         let (result, took) = poll();
         match result {
             // A supervisor has restarted the node.
-            Ok(Some(progress)) if epoch.is_some_and(|epoch| epoch != progress.epoch) => return Ok(()),
+            Ok(progress) if epoch.is_some() && progress.map(|it| it.epoch) != epoch => return Ok(()),
             Ok(progress) => {
                 silence = Duration::ZERO;
                 if let Some(progress) = progress.filter(|it| last.replace(*it) != Some(*it)) {

@@ -32,24 +32,23 @@ const TASK_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Ticks between sweeps of cached descriptors. A sweep calls `statx` on each.
 const SWEEP_TICKS: u64 = 5;
 
-/// The admin API or the periodic work. They continue during a drain, until the NFS listener has stopped.
-#[derive(Debug, Default)]
+/// The admin API and the periodic work. They continue during a drain, until the NFS listener has stopped.
+#[derive(Debug)]
 pub(super) struct BackgroundTasks {
     stop: CancellationToken,
     tracker: TaskTracker,
 }
 
 impl BackgroundTasks {
-    /// Spawns the tasks for the components in `state`. `nfs` is the address at which NFS is served. Returns the periodic
-    /// work, and the admin API.
+    /// Spawns the tasks for the components in `state`. `nfs` is the address at which NFS is served.
     pub(super) fn start(
         (config, interop): (&Config, &Interop),
         state: AdminState,
         listeners: Listeners,
         nfs: SocketAddr,
         floating: Option<Arc<Floating>>,
-    ) -> (Self, Self) {
-        let (tasks, api) = (Self::default(), Self::default());
+    ) -> Self {
+        let tasks = Self { stop: CancellationToken::new(), tracker: TaskTracker::new() };
         let AdminState { server, metrics, cluster, exports, backup, fleet, .. } = state.clone();
         if let Some(exports) = exports {
             tasks.spawn_until_stopped(async move { exports.run().await });
@@ -58,9 +57,9 @@ impl BackgroundTasks {
         if let Some(monitor) = listeners.monitor {
             tasks.spawn_until_stopped(admin::serve_monitor(monitor, state.clone()));
         }
-        api.tracker.spawn(permanent(
+        tasks.tracker.spawn(permanent(
             "the admin port",
-            admin::serve_with(listeners.admin, state, listeners.routes, api.stop.clone()),
+            admin::serve_with(listeners.admin, state, listeners.routes, tasks.stop.clone()),
         ));
         tasks.tracker.spawn(permanent("the expiry of leases", tick(server.clone(), metrics, tasks.stop.clone())));
         tasks.spawn_until_stopped(recalls::watch(server.clone()));
@@ -100,7 +99,7 @@ impl BackgroundTasks {
         if let Some(backup) = backup {
             tasks.spawn_until_stopped(backup.run(backups::targets(config, &server)));
         }
-        (tasks, api)
+        tasks
     }
 
     /// Spawns a task that does not watch the token itself, and may be dropped at any await.
