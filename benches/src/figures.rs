@@ -44,8 +44,8 @@ struct Block<'a> {
 
 /// Measures what the page shows, and rewrites it.
 pub(crate) fn run(options: &Options) -> Result<()> {
-    let read = || fs::read_to_string(&options.page).with_context(|| format!("reading {}", options.page.display()));
-    let (page, machine) = (read()?, Machine::now());
+    let page = fs::read_to_string(&options.page).with_context(|| format!("reading {}", options.page.display()))?;
+    let machine = Machine::now();
     let version = Command::new(forebay_binary()?).arg("--version").output()?.stdout;
     check_build(&machine, String::from_utf8_lossy(&version).trim())?;
     machine.warnings().iter().for_each(|warning| eprintln!("{warning}"));
@@ -56,11 +56,11 @@ pub(crate) fn run(options: &Options) -> Result<()> {
             // It also fails if it misses a target, which is a result like any other.
             let mut command = Command::new(std::env::current_exe()?);
             command.args(block.arguments.split_whitespace()).arg("--out").arg(&directory).status()?;
+            ensure!(Machine::now().commit == machine.commit, "the checkout has changed; undo that, and run this again");
         }
     }
-    // The page may have been edited meanwhile.
     let result = |arguments: &str| result_in(&directory_of(&options.out, arguments), &machine);
-    let (text, charts) = fill(&read()?, &machine, result)?;
+    let (text, charts) = fill(&page, &machine, result)?;
     for (arguments, chart) in charts {
         let to = options.page.with_file_name(IMAGES).join(&chart);
         fs::copy(directory_of(&options.out, &arguments).join(&chart), to)

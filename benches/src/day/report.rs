@@ -55,7 +55,7 @@ impl Run {
     pub(super) fn publish(&self, failure: Option<&anyhow::Error>, out: &Path) -> Result<bool> {
         let totals = models::simulate(&self.reads, self.samples.iter().map(|sample| &sample.placement));
         let report = Report::new(&self.plan, self.seconds, &self.record, Vec::new());
-        let is_short = self.plan.seconds < DAY.as_secs();
+        let is_short = self.plan.seconds < DAY.as_secs() || failure.is_some();
         let mut part = Part::new("farm-day", &format!("A day on a farm, seed {}", self.plan.seed), is_short);
         let outcome = failure.map_or("none was needed".into(), |error| error.to_string().lines().take(1).collect());
         part.targets.push(Target::new("no operator action", outcome, failure.is_none()));
