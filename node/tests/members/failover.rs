@@ -118,17 +118,14 @@ async fn clients_that_await_adoption_begin_no_grace_period_at_a_new_node() {
     let mut farm = three_nodes(&[]);
     let (session, opened, _) = holder(&farm, 2, "a").await;
     farm.kill(2);
+    farm.wait("the orphan has a deadline", || farm.status(0).is_some_and(|it| it.grace_clients_expected == 1));
     farm.start(3);
     farm.wait_for_ring();
-    farm.wait_for_voters();
-    // The leader has set the orphan's deadline by now.
-    farm.start(4);
-    farm.wait_for_ring();
-    let other = farm.client(4, "b").await;
+    let other = farm.client(3, "b").await;
     std::fs::write(farm.home.path().join("tree/other"), "content").unwrap();
-    assert_eq!(farm.metric(4, "forebay_nfs_grace"), 0.0);
+    assert_eq!(farm.metric(3, "forebay_nfs_grace"), 0.0);
     done(&other, ops::at_then("/tree", [ops::open("b", "other", open::ACCESS_READ, open::ACCESS_WRITE)])).await;
-    let again = Session::resume(&options(&farm, 4, "a"), session.clientid, session.sequence + 1).await.unwrap();
+    let again = Session::resume(&options(&farm, 3, "a"), session.clientid, session.sequence + 1).await.unwrap();
     done(&again, file(ops::read(Stateid { seqid: 0, ..opened }, 0, 100))).await;
 }
 
