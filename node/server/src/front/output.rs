@@ -28,6 +28,8 @@ pub(super) struct Output {
     pieces: VecDeque<Piece>,
     /// The total number of queued bytes.
     bytes: usize,
+    /// The sent bytes of the first piece if it is long. They stay allocated until the rest is sent.
+    retained: usize,
     /// The bytes that are accounted for in [`ALL_REPLY_BYTES`].
     accounted: usize,
 }
@@ -132,7 +134,10 @@ impl Output {
                     self.short.advance(consumed);
                     *length -= consumed;
                 }
-                Piece::Long(bytes) => bytes.advance(consumed),
+                Piece::Long(bytes) => {
+                    bytes.advance(consumed);
+                    self.retained = if bytes.is_empty() { 0 } else { self.retained + consumed };
+                }
                 Piece::Piped(_) => {}
             }
             if consumed < length {
@@ -142,11 +147,12 @@ impl Output {
         }
     }
 
-    /// Updates the global count of queued bytes after sending.
+    /// Updates the global count of the memory that replies hold, after sending.
     pub(super) fn update_global_count(&mut self) {
-        if self.bytes != self.accounted {
-            ALL_REPLY_BYTES.fetch_add(self.bytes.wrapping_sub(self.accounted), Ordering::Relaxed);
-            self.accounted = self.bytes;
+        let held = self.bytes + self.retained;
+        if held != self.accounted {
+            ALL_REPLY_BYTES.fetch_add(held.wrapping_sub(self.accounted), Ordering::Relaxed);
+            self.accounted = held;
         }
     }
 }
@@ -162,6 +168,27 @@ mod tests {
     use forebay_proto::xdr::Writer;
 
     use super::*;
+
+    #[test]
+    fn payload_counts_in_full_until_its_last_byte_is_sent() {
+        let (mut output, length) = (Output::default(), 64 * COPY_MAX);
+        for _ in 0..2 {
+            let mut writer = Writer::new();
+            writer.payload(&Bytes::from(vec![1; length]));
+            output.push(writer.finish());
+        }
+        let header = output.len() / 2 - length;
+        for (sent, held) in [
+            (header + 1, 2 * length + header),
+            (length - 2, 2 * length + header),
+            (header + 2, length),
+            (length - 1, 0),
+        ] {
+            output.advance(sent);
+            output.update_global_count();
+            assert_eq!(output.accounted, held);
+        }
+    }
 
     #[test]
     fn partial_writes_preserve_output_order() {
