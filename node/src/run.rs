@@ -57,8 +57,8 @@ pub struct Node {
     pub(crate) recovery: Option<Arc<Recovery>>,
     drain: CancellationToken,
     tasks: BackgroundTasks,
-    /// Keeps the admin port bound after the API has stopped, because `forebay drain` takes a refusal for the node's end.
-    admin_socket: std::os::fd::OwnedFd,
+    /// The admin port outlives the API, because `forebay drain` follows the status until the node has stopped.
+    admin_port: (std::net::TcpListener, AdminState),
     /// The state behind the health check.
     pub health: Arc<Health>,
     drain_timeout: Duration,
@@ -195,7 +195,7 @@ async fn start_on(
         membership::record_cache_size(cluster, &config, &network).await;
         cluster.serve();
     }
-    let admin_socket = std::os::fd::AsFd::as_fd(&listeners.admin).try_clone_to_owned()?;
+    let admin_port = (std::os::fd::AsFd::as_fd(&listeners.admin).try_clone_to_owned()?.into(), state.clone());
     let tasks = BackgroundTasks::start((&config, interop), state, listeners, nfs_address, floating.clone());
     let drain = CancellationToken::new();
     let nfs_task = tokio::spawn({
@@ -214,7 +214,7 @@ async fn start_on(
         recovery: None,
         drain,
         tasks,
-        admin_socket,
+        admin_port,
         health,
         is_leaving: false,
         hurry: CancellationToken::new(),
@@ -260,6 +260,9 @@ impl Node {
     pub async fn drain(self) {
         let deadline = tokio::time::Instant::now() + self.drain_timeout.saturating_sub(drain::SHUTDOWN_RESERVE);
         self.health.mark_draining();
+        if let Some(cluster) = &self.cluster {
+            cluster.announce_drain();
+        }
         if let Some(fleet) = &self.fleet {
             fleet.mark_draining();
         }
@@ -311,7 +314,8 @@ impl Node {
             cluster.announce_departure().await;
         }
         self.tasks.stop().await;
-        if let Some(cluster) = &self.cluster {
+        let finish = async {
+            let Some(cluster) = &self.cluster else { return };
             cluster.close().await;
             if let Some(recovery) = self.recovery.as_ref().filter(|_| cluster.is_last()) {
                 let latest = deadline.max(tokio::time::Instant::now() + LEAVE_TIME_MIN);
@@ -319,8 +323,12 @@ impl Node {
                     tracing::warn!("the drain has timed out before the final backup was complete");
                 }
             }
+        };
+        let (listener, state) = self.admin_port;
+        tokio::select! {
+            () = finish => {}
+            () = admin::serve_while_stopping(listener, state) => {}
         }
-        drop(self.admin_socket);
         self.network.close().await;
         self.server.plane.close().await;
         if let Some(tracing) = self.tracing {

@@ -209,6 +209,8 @@ pub enum Command {
     },
     /// Changes a host that uses NFSv3 locks, or its locks.
     ChangeHost(super::HostChange),
+    /// Records that a process takes no more clients. It stays in the ring until its own have left.
+    AnnounceDrain(Home),
 }
 
 /// A lock or share reservation operation for [`Command::AtHome`]. The equivalent plain [`Command`]s are not fenced.
@@ -292,6 +294,7 @@ impl Command {
             Self::LockFile { .. } | Self::IdentifyLocks(_) => Some(Feature::FileIdentities),
             Self::SetMachine { .. } => Some(Feature::Generations),
             Self::ChangeHost(_) => Some(Feature::Nfs3Locks),
+            Self::AnnounceDrain(_) => Some(Feature::AnnouncedDrains),
             _ => None,
         }
     }

@@ -157,6 +157,7 @@ impl State {
             Command::SetMachine { node, .. } if self.nodes.node(*node).is_none() => Reply::Absent,
             Command::SetMachine { node, name } => done(self.nodes.machines.set(*node, name.clone(), changes)),
             Command::ChangeHost(change) => self.change_host(change, changes),
+            Command::AnnounceDrain(home) => found(self.nodes.announce_drain(home.node, home.epoch, changes)),
             other => self.apply_for_clients(other, changes),
         }
     }
@@ -464,6 +465,7 @@ impl State {
             budget if budget.starts_with(budgets::BUDGET) => self.exports.budgets.load(key, value)?,
             row if row.starts_with(addresses::FLOATING) => self.nodes.floating.load(value)?,
             row if row.starts_with(machines::MACHINE) => self.nodes.machines.load(value)?,
+            row if row.starts_with(nodes::DRAIN) => self.nodes.load_drain(value)?,
             row if row.starts_with(hosts::HOST) => self.clients.hosts.load(value)?,
             row if row.starts_with(hosts::REVOKED) => self.clients.hosts.load_revoked(value)?,
             job if job.starts_with(jobs::JOB) => self.pins.jobs.load(key, value)?,

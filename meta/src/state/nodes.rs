@@ -4,7 +4,7 @@
 //! lease is valid. A lease expires later in metadata store time than on the node's own clock.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
 };
 
@@ -77,6 +77,13 @@ const KEY_MAX: usize = 512;
 /// Maximum length of an address, enough for any host name with a port.
 const ADDRESS_MAX: usize = 300;
 
+/// The prefix of the keys of announced drains in [`Table::Facts`].
+pub(super) const DRAIN: &[u8] = b"drain/";
+
+fn drain_key(id: NodeId) -> Vec<u8> {
+    [DRAIN, &id.0.to_be_bytes()].concat()
+}
+
 /// Number of rings retained before the two latest.
 const EARLIER_RINGS_MAX: usize = 14;
 
@@ -102,6 +109,8 @@ pub struct Nodes {
     earlier: EarlierRings,
     /// IDs of admitted nodes, by public key.
     keys: BTreeMap<Vec<u8>, NodeId>,
+    /// The nodes whose latest process has announced its drain.
+    drains: BTreeSet<NodeId>,
     /// The finalised cluster version.
     pub(super) version: Option<u32>,
     pub(super) floating: super::addresses::FloatingAddresses,
@@ -116,6 +125,11 @@ impl Nodes {
 
     pub fn node(&self, id: NodeId) -> Option<&NodeRecord> {
         self.nodes.get(&id)
+    }
+
+    /// Whether the node serves, and has not announced a drain.
+    pub fn takes_clients(&self, id: NodeId) -> bool {
+        self.node(id).is_some_and(|record| record.state == NodeState::Serving) && !self.drains.contains(&id)
     }
 
     /// The name of each member's instance in its Auto Scaling group, or `None` if it is in no group.
@@ -197,7 +211,23 @@ impl Nodes {
             // This bounds the grants of an earlier process, even if the new process fails.
             record.lease_until_ms = now_ms.saturating_add(NODE_LEASE_MS);
             self.put(id, changes);
+            self.end_drain(id, changes);
             self.update_ring(now_ms, changes);
+        }
+    }
+
+    /// Returns `false` unless `epoch` is the node's latest boot epoch.
+    pub(super) fn announce_drain(&mut self, id: NodeId, epoch: u32, changes: &mut Changes) -> bool {
+        let is_latest = self.node(id).is_some_and(|record| record.epoch == epoch);
+        if is_latest && self.drains.insert(id) {
+            changes.put(Table::Facts, drain_key(id), &id);
+        }
+        is_latest
+    }
+
+    fn end_drain(&mut self, id: NodeId, changes: &mut Changes) {
+        if self.drains.remove(&id) {
+            changes.remove(Table::Facts, drain_key(id));
         }
     }
 
@@ -250,6 +280,7 @@ impl Nodes {
             changes.remove(Table::Nodes, number_key(id.0));
             self.floating.withdraw(id, changes);
             self.machines.remove(id, changes);
+            self.end_drain(id, changes);
             self.update_ring(now_ms, changes);
         }
     }
@@ -280,6 +311,7 @@ impl Nodes {
         self.keys.iter().for_each(|(key, node)| changes.put(Table::NodeKeys, key.clone(), node));
         self.floating.rows(changes);
         self.machines.rows(changes);
+        self.drains.iter().for_each(|id| changes.put(Table::Facts, drain_key(*id), id));
         if let Some(version) = &self.version {
             changes.put(Table::Facts, super::version::VERSION, version);
         }
@@ -297,6 +329,11 @@ impl Nodes {
 
     pub(super) fn load_key(&mut self, key: &[u8], value: &[u8]) -> Result<(), Damaged> {
         self.keys.insert(key.to_vec(), decode_row(Table::NodeKeys, value)?);
+        Ok(())
+    }
+
+    pub(super) fn load_drain(&mut self, value: &[u8]) -> Result<(), Damaged> {
+        self.drains.insert(decode_row(Table::Facts, value)?);
         Ok(())
     }
 

@@ -341,6 +341,23 @@ fn client_record_is_replaced_only_by_an_incarnation_that_observed_it() {
     assert_eq!(apply(&mut state, after(2 << 32, 2, Some(3 << 32))), Reply::Done, "a removed record does not conflict");
 }
 
+#[test]
+fn announced_drain_keeps_the_ring_ends_with_its_process_and_is_in_no_backup() {
+    let (mut state, node) = (State::default(), NodeId(1));
+    apply(&mut state, Command::Join { node, description: description(1) });
+    for epoch in [1, 2] {
+        apply(&mut state, Command::StartEpoch { node });
+        apply(&mut state, Command::SetNodeState { node, epoch, state: NodeState::Serving });
+        assert_eq!(apply(&mut state, Command::AnnounceDrain(home(1, epoch - 1))), Reply::Absent);
+        assert!(state.nodes.takes_clients(node));
+        let (ring, mut changes) = (state.nodes.ring().clone(), Changes::default());
+        assert_eq!(state.apply(&Command::AnnounceDrain(home(1, epoch)), &mut changes), Reply::Done);
+        assert!(!state.nodes.takes_clients(node) && *state.nodes.ring() == ring);
+        let rows = changes.take().into_iter().map(|row| super::restore::is_backed_up(row.table as u8, &row.key, &[]));
+        assert_eq!(rows.collect::<Vec<_>>(), [false]);
+    }
+}
+
 fn at_home(locking: Locking) -> Command {
     Command::AtHome { home: home(1, 4), locking }
 }
@@ -458,6 +475,7 @@ fn every_command() -> Vec<Command> {
         Command::ChangeHost(HostChange::Revoke { id: 5, seen_ms: Some(6) }),
         Command::ChangeHost(HostChange::Forget { id: 5, seen_ms: 6 }),
         Command::ChangeHost(HostChange::EndReclaims),
+        Command::AnnounceDrain(home(1, 4)),
     ]
 }
 
@@ -556,6 +574,7 @@ fn any_command() -> impl Strategy<Value = Command> {
         "[a-c]".prop_map(|path| Command::Unpin { export: "/e".into(), path: path.as_bytes().into() }),
         "[a-c]".prop_map(|name| Command::PutSecret { name, secret: Bytes(vec![1]) }),
         (homes(), prop::option::of("[a-c]")).prop_map(|(home, name)| Command::SetMachine { node: home.node, name }),
+        homes().prop_map(Command::AnnounceDrain),
         "[a-c]".prop_map(|name| Command::RemoveSecret { name }),
         ("/|/a|/a/b|/ab", "s|t", "ro|rw").prop_map(|(name, source, option)| put(&name, &source, &option)),
         "/|/a|/a/b|/ab".prop_map(|name| Command::RemoveExport { name }),

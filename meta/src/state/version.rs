@@ -54,6 +54,8 @@ pub enum Feature {
     Nfs3Locks,
     /// The export option `fail_after`.
     FailAfter,
+    /// A node announces its drain before it moves its clients.
+    AnnouncedDrains,
 }
 
 impl Feature {
@@ -77,7 +79,8 @@ impl Feature {
             | Self::FetchWritten
             | Self::StoreWeights
             | Self::Nfs3Locks
-            | Self::FailAfter => 3,
+            | Self::FailAfter
+            | Self::AnnouncedDrains => 3,
         }
     }
 }

@@ -21,6 +21,7 @@ impl Recovery {
         if !search.metadata.read(|state| state.supports(Feature::Generations)) {
             return tracing::warn!("no final backup, because the upgrade is not finalised");
         }
+        tracing::info!("writing the final backup");
         match self.finish(key, search).await {
             Ok(to) => tracing::info!(to, "final backup written; new nodes will continue from it"),
             Err(error) => {

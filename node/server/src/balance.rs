@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use forebay_meta::state::NodeId;
+use forebay_meta::{State, state::NodeId};
 use forebay_proto::nfs4::ClientId;
 use futures_util::future::join_all;
 use tokio::time::Instant;
@@ -143,7 +143,7 @@ pub async fn run_if(server: Arc<Server>, has_balancer: impl Fn() -> bool) {
         }
         let relayed = server.clients.lock().only_relayed(server.now());
         let pick_excess = || {
-            let (local, all) = client_counts(&server);
+            let (local, all) = server.plane.read(|state| client_counts(state, server.home().node));
             if !rebalancer.try_migrate(local, &all) {
                 return None;
             }
@@ -172,23 +172,37 @@ fn count_returned(server: &Server, migrated: &HashSet<ClientId>) -> usize {
     }
 }
 
-/// Returns the client count of this node, and those of all nodes.
-fn client_counts(server: &Server) -> (usize, Vec<usize>) {
-    server.plane.read(|state| {
-        let mut by_node: BTreeMap<NodeId, usize> =
-            state.nodes.ring().members.iter().map(|(node, _)| (*node, 0)).collect();
-        for client in state.clients.iter() {
-            if let Some(count) = by_node.get_mut(&client.home.node) {
-                *count += 1;
-            }
+/// Returns the client count of node `me`, and those of all nodes that take clients.
+fn client_counts(state: &State, me: NodeId) -> (usize, Vec<usize>) {
+    let nodes = state.nodes.iter().filter(|(node, _)| state.nodes.takes_clients(*node));
+    let mut by_node: BTreeMap<NodeId, usize> = nodes.map(|(node, _)| (node, 0)).collect();
+    for client in state.clients.iter() {
+        if let Some(count) = by_node.get_mut(&client.home.node) {
+            *count += 1;
         }
-        (by_node.get(&server.home().node).copied().unwrap_or(0), by_node.into_values().collect())
-    })
+    }
+    (by_node.get(&me).copied().unwrap_or(0), by_node.into_values().collect())
 }
 
 #[cfg(test)]
 mod tests {
+    use forebay_meta::Command;
+
     use super::*;
+    use crate::front::route::tests::{apply, record_client, serving};
+
+    #[test]
+    fn node_that_a_drain_has_emptied_is_not_underloaded() {
+        let (mut state, homes) = serving(3);
+        (0..40).for_each(|number| record_client(&mut state, number + 1, homes[number as usize % 2]));
+        let migrates = |state: &State| {
+            let (local, all) = client_counts(state, homes[0].node);
+            Rebalancer::default().try_migrate(local, &all)
+        };
+        assert!(migrates(&state));
+        apply(&mut state, Command::AnnounceDrain(homes[2]));
+        assert!(!migrates(&state));
+    }
 
     #[test]
     fn imbalance_tolerance_is_a_fifth_of_the_mean_or_a_few_clients() {

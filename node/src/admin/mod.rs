@@ -235,6 +235,17 @@ pub(crate) async fn serve_monitor(listener: TcpListener, state: AdminState) {
     }
 }
 
+/// Serves only the health check and the status, for the last steps of a drain. Never completes.
+pub(crate) async fn serve_while_stopping(listener: std::net::TcpListener, state: AdminState) {
+    let router = Router::new().route("/healthz", get(health)).route("/status", get(status));
+    let router =
+        router.fallback(async || (StatusCode::SERVICE_UNAVAILABLE, "the node is stopping\n")).with_state(state);
+    if let Err(error) = async { axum::serve(TcpListener::from_std(listener)?, router).await }.await {
+        tracing::error!(%error, "admin server failed");
+    }
+    std::future::pending().await
+}
+
 async fn health(State(state): State<AdminState>) -> (StatusCode, &'static str) {
     // Report a node without a quorum as unhealthy, so that clients use another. If all nodes are unhealthy, the load
     // balancer fails open.

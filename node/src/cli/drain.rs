@@ -41,7 +41,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let status = || -> Result<_, minreq::Error> {
         Ok(Progress::parse(minreq::get(format!("http://{admin}/status")).with_timeout(5).send()?.as_str()?))
     };
-    let epoch = status().ok().flatten().map(|progress| progress.epoch);
+    let epoch = if arguments.no_wait { None } else { status().ok().flatten().map(|progress| progress.epoch) };
     let response = arguments.node.action_request(minreq::post, "/v1/drain")?.with_timeout(5).send();
     let response = response.with_context(|| format!("cannot reach a node at {admin}; is it running?"))?;
     check_status(response.status_code, response.as_bytes())?;

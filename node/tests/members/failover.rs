@@ -79,7 +79,7 @@ async fn session_works_over_connections_to_any_node() {
     assert!(relayed, "{}", farm.metrics(1));
 }
 
-/// In a Spot wave, draining nodes count as serving until their own clients have left.
+/// In a Spot wave, draining nodes stay in the ring until their own clients have left.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn draining_node_sends_new_clients_past_other_draining_nodes() {
     let farm = three_nodes(&["--rebalance=off".into()]);
@@ -104,6 +104,7 @@ async fn draining_node_sends_new_clients_past_other_draining_nodes() {
         let (is_draining, output) = super::growth::forebay(&farm, node, &["drain", "--no-wait"]);
         assert!(is_draining, "{output}");
         farm.wait("the drain has begun", || farm.log(node).contains("moving clients to other nodes"));
+        farm.wait("the drain is announced", || farm.log(node).contains("drain announced"));
     }
     for owner in 0..8 {
         farm.client(0, &format!("new {owner}")).await;

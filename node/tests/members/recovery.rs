@@ -88,6 +88,25 @@ async fn fleet_scales_to_zero_and_back_and_the_old_last_node_joins_it() {
     assert!(farm.ids().iter().all(|id| *id > 1_000), "{:?}", farm.ids());
 }
 
+/// `forebay drain` takes a node that has moved its data and no longer responds for stopped.
+#[test]
+fn last_node_reports_its_status_until_the_final_backup_is_written() {
+    let mut farm = Farm::new(1);
+    let extra = backup_args(&farm);
+    farm.start_with(0, &extra);
+    farm.wait_for_ring();
+    wait_for_backup(&farm);
+    farm.freeze_source(true);
+    let admin = format!("--admin={}", farm.admin(0));
+    assert!(forebay(&["drain", "--no-wait", &admin]).status.success());
+    farm.wait_for_log(0, "writing the final backup");
+    assert_eq!(farm.status(0).map(|status| status.state).as_deref(), Some("draining"));
+    let refusal = forebay(&["drain", &admin]);
+    assert!(!refusal.status.success() && String::from_utf8_lossy(&refusal.stderr).contains("stopping"), "{refusal:?}");
+    farm.freeze_source(false);
+    farm.wait_for_log(0, "final backup written");
+}
+
 #[test]
 fn nodes_that_stopped_one_by_one_or_together_start_again_at_new_addresses() {
     let (mut farm, extra) = three(true);

@@ -7,7 +7,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use forebay_meta::{Command, state::NodeState, voters};
+use forebay_meta::{
+    Command,
+    state::{Feature, Home, NodeState},
+    voters,
+};
 use tokio::time::{sleep, timeout};
 
 use super::{
@@ -19,6 +23,21 @@ use super::{
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Cluster {
+    /// Tells the other nodes to send no more clients here. A drain does not wait for that, because it may have no quorum.
+    pub fn announce_drain(&self) {
+        let (metadata, home) = (self.plane.clone(), Home { node: self.me, epoch: self.epoch });
+        if metadata.read(|state| state.supports(Feature::AnnouncedDrains)) {
+            self.run(async move {
+                match metadata.propose(Command::AnnounceDrain(home)).await {
+                    Ok(_) => tracing::info!("drain announced to the other nodes"),
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot announce the drain; other nodes may send clients here")
+                    }
+                }
+            });
+        }
+    }
+
     /// Leaves the ring gracefully, so that the new file owners need not wait for this node's lease to expire, and waits
     /// until the quorum does not need this node. If all nodes drain, the leader waits for the others. `current_ring`
     /// returns the ring epoch that this node currently uses.

@@ -12,7 +12,7 @@ mod outcome;
 mod output;
 mod proxy_protocol;
 pub mod relay;
-mod route;
+pub(crate) mod route;
 mod rpcsec_gss;
 mod sequence;
 mod stream;

@@ -123,21 +123,25 @@ fn address(node: &NodeRecord) -> Option<SocketAddr> {
 }
 
 /// If this node is draining, picks another serving node. Returns `None` if this node is not draining or is alone.
-///
-/// The metadata store shows a draining node as serving until its clients have left. Such a node refuses the call, so
-/// `choice` must differ in the next attempt.
 fn successor(server: &Server, state: &State, choice: u64) -> Option<Route> {
-    if !server.is_draining() {
-        return None;
+    server.is_draining().then(|| other_node(state, server.home().node, choice))?
+}
+
+/// Picks a serving node other than `me`, if possible one that takes clients.
+///
+/// A node whose drain is not announced yet refuses the call, so `choice` must differ in the next attempt.
+fn other_node(state: &State, me: NodeId, choice: u64) -> Option<Route> {
+    let others = state.nodes.iter().filter(|(id, node)| *id != me && node.state == NodeState::Serving);
+    let mut others: Vec<_> = others.filter_map(|(id, node)| Some((id, address(node)?))).collect();
+    if others.iter().any(|(id, _)| state.nodes.takes_clients(*id)) {
+        others.retain(|(id, _)| state.nodes.takes_clients(*id));
     }
-    let others = state.nodes.iter().filter(|(id, node)| *id != server.home().node && node.state == NodeState::Serving);
-    let others: Vec<_> = others.filter_map(|(id, node)| Some((id, address(node)?))).collect();
     let chosen = others.get((choice % others.len().max(1) as u64) as usize)?;
     Some(Route::Remote(chosen.0, chosen.1))
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use forebay_meta::{
         Command,
         state::{Bytes, Changes, ClientRecord, NodeDescription},
@@ -145,24 +149,55 @@ mod tests {
 
     use super::*;
 
+    pub(crate) fn apply(state: &mut State, command: Command) {
+        let _ = state.apply(&command, &mut Changes::default());
+    }
+
+    pub(crate) fn serving(count: u32) -> (State, Vec<Home>) {
+        let mut state = State::default();
+        let homes: Vec<_> = (1..=count).map(|epoch| Home { node: NodeId(epoch.into()), epoch }).collect();
+        for &Home { node, epoch } in &homes {
+            let ([peer, control, zone], nfs) = (Default::default(), format!("10.0.0.{epoch}:2049"));
+            let description = NodeDescription { nfs, peer, control, zone, weight: 64, may_vote: true };
+            apply(&mut state, Command::Join { node, description });
+            apply(&mut state, Command::StartEpoch { node });
+            apply(&mut state, Command::SetNodeState { node, epoch, state: NodeState::Serving });
+        }
+        (state, homes)
+    }
+
+    pub(crate) fn record_client(state: &mut State, clientid: u64, home: Home) {
+        let ([owner, principal], verifier) = ([(); 2].map(|()| Bytes(clientid.to_be_bytes().to_vec())), [1; 8]);
+        let record = ClientRecord { owner, clientid, verifier, principal, home, sequence: 1, reclaim_until_ms: None };
+        apply(state, Command::RecordClient(record));
+    }
+
     #[test]
     fn draining_node_is_no_home_once_its_last_client_has_left() {
-        let (mut state, node, epoch) = (State::default(), NodeId(1), 1);
-        let mut home_after = |command| {
-            let _ = state.apply(&command, &mut Changes::default());
-            home_of_epoch(&state, epoch)
+        let (mut state, homes) = serving(1);
+        let (home @ Home { node, epoch }, clientid) = (homes[0], 1 << 32);
+        assert_eq!(home_of_epoch(&state, epoch), Some(home));
+        record_client(&mut state, clientid, home);
+        apply(&mut state, Command::SetNodeState { node, epoch, state: NodeState::Draining });
+        assert_eq!(home_of_epoch(&state, epoch), Some(home));
+        apply(&mut state, Command::MoveClient { clientid, from: home, to: Home::NONE });
+        assert_eq!(home_of_epoch(&state, epoch), None);
+    }
+
+    #[test]
+    fn successive_attempts_try_all_nodes_but_those_that_are_known_to_drain() {
+        let (mut state, homes) = serving(4);
+        let tried = |state: &State| {
+            [0, 1, 2].map(|choice| match other_node(state, homes[0].node, choice) {
+                Some(Route::Remote(node, _)) => node.0,
+                other => panic!("{other:?}"),
+            })
         };
-        let ([nfs, peer, control, zone], home) = (Default::default(), Home { node, epoch });
-        let description = NodeDescription { nfs, peer, control, zone, weight: 64, may_vote: true };
-        home_after(Command::Join { node, description });
-        home_after(Command::StartEpoch { node });
-        assert_eq!(home_after(Command::SetNodeState { node, epoch, state: NodeState::Serving }), Some(home));
-        let [owner, principal] = [(); 2].map(|()| Bytes(b"a".to_vec()));
-        let (clientid, verifier) = (1 << 32, [1; 8]);
-        let record = ClientRecord { owner, clientid, verifier, principal, home, sequence: 1, reclaim_until_ms: None };
-        home_after(Command::RecordClient(record));
-        assert_eq!(home_after(Command::SetNodeState { node, epoch, state: NodeState::Draining }), Some(home));
-        assert_eq!(home_after(Command::MoveClient { clientid, from: home, to: Home::NONE }), None);
+        assert_eq!(tried(&state), [2, 3, 4]);
+        for (draining, expected) in [(1, [3, 4, 3]), (3, [3, 3, 3]), (2, [2, 3, 4])] {
+            apply(&mut state, Command::AnnounceDrain(homes[draining]));
+            assert_eq!(tried(&state), expected);
+        }
     }
 
     fn operation(number: OpNumber, arguments: &[u8]) -> Vec<u8> {
