@@ -1,17 +1,14 @@
 //! `forebay status`.
 
-use std::net::SocketAddr;
-
 use anyhow::Context as _;
 use forebay_telemetry::text::escape;
 
 use super::{
     doctor::{paragraph_of, require_no_critical},
-    node::fetch,
+    node::{Node, fetch},
 };
-use crate::{
-    admin::{Status, StatusAndProblems, cluster::Members, doctor::Severity, fleet::FleetStatus, problems::Problems},
-    config::DEFAULT_ADMIN,
+use crate::admin::{
+    Status, StatusAndProblems, cluster::Members, doctor::Severity, fleet::FleetStatus, problems::Problems,
 };
 
 const EXAMPLES: &str = "\
@@ -26,9 +23,8 @@ Exit status: 0 no critical problem, 1 a critical problem or the node is unreacha
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Arguments {
-    /// The node's admin address.
-    #[arg(long, value_name = "HOST[:PORT]", default_value = DEFAULT_ADMIN, value_parser = crate::config::spelling::admin_address)]
-    admin: SocketAddr,
+    #[command(flatten)]
+    node: Node,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -36,12 +32,13 @@ pub struct Arguments {
 
 /// Fetches and prints a node's status.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    let text = fetch(arguments.admin, "/status", 5)?;
+    let text = fetch(arguments.node.admin, "/status", 5)?;
     let mut body: serde_json::Value = serde_json::from_str(&text).context("cannot decode the node's status")?;
     let StatusAndProblems { status, problems, .. } =
         serde_json::from_str(&text).context("cannot decode the node's status")?;
     // A node of an earlier release has no list for the cluster.
-    let of_cluster = fetch(arguments.admin, "/v1/problems", 5).ok().and_then(|text| serde_json::from_str(&text).ok());
+    let of_cluster =
+        fetch(arguments.node.admin, "/v1/problems", 5).ok().and_then(|text| serde_json::from_str(&text).ok());
     let Problems { problems } = of_cluster.unwrap_or(problems);
     if arguments.json {
         body["problems"] = serde_json::to_value(&problems)?;
