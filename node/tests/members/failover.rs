@@ -82,7 +82,23 @@ async fn session_works_over_connections_to_any_node() {
 /// In a Spot wave, draining nodes stay in the ring until their own clients have left.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn draining_node_sends_new_clients_past_other_draining_nodes() {
-    let farm = three_nodes(&["--rebalance=off".into()]);
+    send_clients_past_draining_nodes(&three_nodes(&["--rebalance=off".into()]), "drain announced").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn draining_node_sends_new_clients_past_drains_that_are_not_announced_during_an_upgrade() {
+    let mut farm = Farm::new(0).with_seeds(3);
+    super::growth::restore(&farm).await;
+    (0..3).for_each(|node| farm.start_with(node, &["--rebalance=off".into()]));
+    farm.wait_for_ring();
+    farm.wait_for_voters();
+    farm.wait("grace has ended", || (0..3).all(|node| farm.metric(node, "forebay_nfs_grace") == 0.0));
+    send_clients_past_draining_nodes(&farm, "moving clients to other nodes").await;
+    assert!(!farm.log(1).contains("drain announced"), "{}", farm.log(1));
+}
+
+/// `has_begun` is a line of the log.
+async fn send_clients_past_draining_nodes(farm: &Farm, has_begun: &str) {
     let mut writers = Vec::new();
     for (node, name) in ["a", "b"].into_iter().enumerate() {
         let session = farm.client(node, name).await;
@@ -101,10 +117,10 @@ async fn draining_node_sends_new_clients_past_other_draining_nodes() {
         let before = sequences();
         held.spawn(async move { session.try_call(write).await.map(drop) });
         farm.wait("the call has begun", || sequences() > before);
-        let (is_draining, output) = super::growth::forebay(&farm, node, &["drain", "--no-wait"]);
+        let (is_draining, output) = super::growth::forebay(farm, node, &["drain", "--no-wait"]);
         assert!(is_draining, "{output}");
         farm.wait("the drain has begun", || farm.log(node).contains("moving clients to other nodes"));
-        farm.wait("the drain is announced", || farm.log(node).contains("drain announced"));
+        farm.wait(has_begun, || farm.log(node).contains(has_begun));
     }
     for owner in 0..8 {
         farm.client(0, &format!("new {owner}")).await;

@@ -16,6 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     Cluster, HEARTBEAT, HEARTBEAT_RETRY, LEAVE_TIMEOUT, VIEW_POLL_INTERVAL,
+    start::propose,
     voters::{group_view, transfer_leadership},
 };
 
@@ -28,12 +29,8 @@ impl Cluster {
         let (metadata, home) = (self.plane.clone(), Home { node: self.me, epoch: self.epoch });
         if metadata.read(|state| state.supports(Feature::AnnouncedDrains)) {
             self.run(async move {
-                match metadata.propose(Command::AnnounceDrain(home)).await {
-                    Ok(_) => tracing::info!("drain announced to the other nodes"),
-                    Err(error) => {
-                        tracing::warn!(%error, "cannot announce the drain; other nodes may send clients here")
-                    }
-                }
+                propose(&metadata, Command::AnnounceDrain(home)).await;
+                tracing::info!("drain announced to the other nodes");
             });
         }
     }

@@ -285,7 +285,7 @@ async fn record_machine(metadata: &MetadataStore, node: NodeId, name: &Option<St
 }
 
 /// Proposes an idempotent command, retrying until it is committed.
-async fn propose(metadata: &MetadataStore, command: Command) -> Reply {
+pub(super) async fn propose(metadata: &MetadataStore, command: Command) -> Reply {
     loop {
         match metadata.propose(command.clone()).await {
             Ok(reply) => return reply,
