@@ -39,6 +39,9 @@ use crate::{
 /// A holder that does not answer a recall loses its delegation after this fraction of a lease. A holder that answers,
 /// or that may have buffered writes, has the whole lease.
 const UNRESPONSIVE_DIVISOR: u32 = 4;
+/// How long a client must deny having an adopted read delegation. The grant cannot be on its way any more, so the registry
+/// has missed the return, or the client is returning it now. That may take long for a write delegation.
+const ADOPTED_DENIAL: Duration = Duration::from_secs(2);
 /// The retry interval of CB_RECALL.
 const RECALL_RETRY: Duration = Duration::from_millis(500);
 /// The pause between attempts to resolve the files of adopted write delegations.
@@ -212,13 +215,15 @@ fn spawn_recall(server: &Arc<Server>, holder: DelegationInfo, reason: RecallReas
     let server = server.clone();
     server.metrics.delegations.recalled.increment(1);
     tokio::spawn(async move {
-        let DelegationInfo { client, stateid, node, ahead: space_limit, .. } = holder;
+        let DelegationInfo { client, stateid, node, kind, ahead: space_limit, .. } = holder;
         if reason == RecallReason::Conflict && server.expire_if_due(client).await {
             // The client has expired, which also freed its other delegations.
             return;
         }
-        let (key, began, mut is_acknowledged, mut is_denied) = (node.key(), Instant::now(), false, false);
+        let (key, began, mut is_acknowledged) = (node.key(), Instant::now(), false);
         let (since, mut is_migrating) = (server.now(), false);
+        let is_adopted = kind == DelegationKind::Read && server.files.of(key).is_adopted(key, client, &stateid);
+        let mut denied_since = None;
         let handle = handle(&server, node).await.unwrap_or_default();
         while server.files.of(key).is_delegated(key, client, &stateid) {
             let lease = Duration::from_millis(server.lease_ms());
@@ -229,7 +234,8 @@ fn spawn_recall(server: &Arc<Server>, holder: DelegationInfo, reason: RecallReas
                 let recall = CbRecallArgs { stateid, truncate: false, handle: handle.clone() };
                 let status = session.callback_status(CallbackOp::Recall(recall)).await;
                 is_acknowledged |= status == Some(Status::Ok);
-                is_denied = matches!(status, Some(Status::BadStateid | Status::BadHandle));
+                let is_denied = matches!(status, Some(Status::BadStateid | Status::BadHandle));
+                denied_since = is_denied.then(|| denied_since.unwrap_or_else(Instant::now));
             }
             // A relay of an earlier release passes no callbacks, which is not the holder's fault.
             if !is_acknowledged && server.sessions.with_back_channel(client).is_none() {
@@ -243,7 +249,9 @@ fn spawn_recall(server: &Arc<Server>, holder: DelegationInfo, reason: RecallReas
             // A client may deny having a delegation whose grant it has not processed yet. If it still does at the
             // deadline, it has returned it with a stale filehandle. Do not revoke then, or it would search for the lost
             // delegation forever.
-            if is_acknowledged && reason == RecallReason::Removed || is_denied && is_timed_out {
+            let is_unknown =
+                denied_since.is_some_and(|since| is_timed_out || is_adopted && since.elapsed() >= ADOPTED_DENIAL);
+            if is_acknowledged && reason == RecallReason::Removed || is_unknown {
                 // Notify the registry and the waiters as for a normal return.
                 if let Ok(info) = server.files.of(key).return_delegation(client, &stateid, server.now()) {
                     delegations::report_return(server.delegation_registry(), &info, false);

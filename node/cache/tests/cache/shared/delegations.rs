@@ -404,6 +404,26 @@ async fn delegation_registration_reports_recent_mutation() {
     assert!(owners.len() > 4, "{owners:?}");
 }
 
+/// The client would deny having it, and writers would wait for the end of the recall.
+#[apply(in_virtual_time)]
+async fn returned_delegation_does_not_come_back_in_a_later_migration() {
+    let (_clients, cluster) = start(6, false).await;
+    let node = |id| &cluster.node(id).coherence;
+    for fileid in 0..20 {
+        while node(1).keep(FileKey { fsid: 1, fileid }, 0, Bytes::new(), false).await.is_none() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+    assert_eq!(node(2).claim(0).await.kept.len(), 20);
+    let kept = node(3).claim(0).await.kept;
+    for &DelegationRecord { file, client, number, .. } in &kept[..15] {
+        node(3).returned(DelegationReturn { file, client, number, is_revoked: false });
+    }
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    let files = |records: &[DelegationRecord]| records.iter().map(|record| record.file).collect::<Vec<_>>();
+    assert_eq!(files(&node(4).claim(0).await.kept), files(&kept[15..]));
+}
+
 /// A node is rolled back to a release that would mutate files without recalling delegations.
 #[apply(in_virtual_time)]
 async fn no_delegations_are_granted_while_old_release_is_in_ring() {

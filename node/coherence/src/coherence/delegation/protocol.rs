@@ -5,7 +5,7 @@
 //! delegation is granted while a node runs a release without the registry.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -26,7 +26,7 @@ use futures_util::future::join_all;
 
 use super::{
     messages::{Message, PAGE_MAX, Response},
-    table::DelegationTable,
+    table::{DelegationTable, RecordKey},
 };
 use crate::{
     coherence::{Coherence, RETRY_DELAY, RPC_TIMEOUT, Route},
@@ -262,7 +262,8 @@ impl Coherence {
         }
     }
 
-    /// Notifies the replicas of returned delegations. A lost notification only costs a needless recall.
+    /// Notifies the nodes that have the records of returned delegations. A lost notification costs a needless recall, which
+    /// reaches the client if it has migrated since.
     pub(crate) fn send_returns(self: &Arc<Self>) {
         let returned = std::mem::take(&mut *self.registry.pending_returns.lock());
         if returned.is_empty() {
@@ -271,8 +272,11 @@ impl Coherence {
         let Some(ring) = self.ring() else { return };
         let (now, mut by_node) = (self.now(), BTreeMap::<NodeId, Vec<DelegationReturn>>::new());
         for entry in returned {
-            self.registry.table.lock().apply_return(entry, now);
-            let others = replicas(&ring, entry.file).filter(|node| *node != self.me);
+            let mut table = self.registry.table.lock();
+            let mut nodes: BTreeSet<_> = replicas(&ring, entry.file).collect();
+            nodes.extend(table.copies(RecordKey { client: entry.client, file: entry.file }));
+            table.apply_return(entry, now);
+            let others = nodes.into_iter().filter(|node| *node != self.me);
             others.for_each(|node| by_node.entry(node).or_default().push(entry));
         }
         for (node, returns) in by_node {
@@ -432,7 +436,8 @@ impl DelegationRegistry for Coherence {
     }
 
     async fn claim(&self, client: u64) -> ClaimedDelegations {
-        let others = self.active_peers().into_iter().map(|node| {
+        let peers = self.active_peers();
+        let others = peers.iter().map(|&node| {
             self.fetch_all_pages(node, move |last| Message::Claim { client, after: last.map(|record| record.file) })
         });
         let others = join_all(others).await;
@@ -440,19 +445,21 @@ impl DelegationRegistry for Coherence {
         let records = table.claim(client, self.me, None, usize::MAX);
         let own = FetchedRecords { records, is_complete: table.is_complete(self.now()) };
         let mut claimed = ClaimedDelegations { is_whole: true, ..ClaimedDelegations::default() };
-        let mut by_file: BTreeMap<FileKey, DelegationRecord> = BTreeMap::new();
-        for FetchedRecords { records, is_complete } in others.into_iter().chain([own]) {
+        let mut by_file: BTreeMap<FileKey, (DelegationRecord, Vec<NodeId>)> = BTreeMap::new();
+        for (node, FetchedRecords { records, is_complete }) in peers.into_iter().zip(others).chain([(self.me, own)]) {
             claimed.is_whole &= is_complete;
             for record in records {
-                let latest = by_file.entry(record.file).or_insert_with(|| record.clone());
+                let (latest, copies) = by_file.entry(record.file).or_insert_with(|| (record.clone(), Vec::new()));
+                copies.push(node);
                 if record.number > latest.number || record.number == latest.number && record.is_revoked {
                     *latest = record;
                 }
             }
         }
-        claimed.kept = by_file.into_values().collect();
-        for record in &claimed.kept {
+        for (record, copies) in by_file.into_values() {
             table.insert(record.clone());
+            table.set_copies(RecordKey::of(&record), copies);
+            claimed.kept.push(record);
         }
         claimed
     }

@@ -75,6 +75,8 @@ struct Record {
     absence: Option<Absence>,
     /// The value of `DelegationTable::received` when this record was last received.
     received_at: u64,
+    /// The nodes that had the record when this one adopted its client. Former home nodes are among them.
+    copies: Vec<NodeId>,
 }
 
 /// This node's delegation records.
@@ -181,7 +183,10 @@ impl DelegationTable {
             return false;
         }
         self.write_count.fetch_add(usize::from(record.is_to_write), Ordering::AcqRel);
-        match self.records.insert(key, Record { delegation: record, absence: None, received_at: self.received }) {
+        match self
+            .records
+            .insert(key, Record { delegation: record, absence: None, received_at: self.received, copies: Vec::new() })
+        {
             Some(previous) => self.uncount(&previous.delegation),
             None => self.files.entry(key.file).or_default().push(key.client),
         }
@@ -298,6 +303,17 @@ impl DelegationTable {
                 record.delegation.clone()
             })
             .collect()
+    }
+
+    pub(super) fn set_copies(&mut self, key: RecordKey, nodes: Vec<NodeId>) {
+        if let Some(record) = self.records.get_mut(&key) {
+            record.copies = nodes;
+        }
+    }
+
+    /// The nodes that had a record when this one adopted its client.
+    pub(super) fn copies(&self, key: RecordKey) -> &[NodeId] {
+        self.records.get(&key).map_or(&[], |record| &record.copies)
     }
 
     /// Drops the records of clients that are unknown now and were also unknown at the previous call.

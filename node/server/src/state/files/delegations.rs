@@ -90,6 +90,8 @@ pub type RegistryId = (cluster::FileKey, u64);
 struct Delegation {
     info: DelegationInfo,
     is_recalled: bool,
+    /// It came from the registry, with an adopted client.
+    is_adopted: bool,
     /// The order in which delegations were granted.
     number: u64,
     /// Of a read delegation: the change attribute at the last check. `None`: the holder has changed the file since.
@@ -278,7 +280,7 @@ impl FileTable {
             change,
             kept_as: None,
         };
-        self.insert_delegation(file, info);
+        self.insert_delegation(file, info, false);
         Ok(stateid)
     }
 
@@ -304,7 +306,7 @@ impl FileTable {
             .collect()
     }
 
-    fn insert_delegation(&mut self, file: StateKey, info: DelegationInfo) {
+    fn insert_delegation(&mut self, file: StateKey, info: DelegationInfo, is_adopted: bool) {
         self.stateids.insert(info.stateid.other, file);
         let delegations = &mut self.delegations;
         delegations.count += 1;
@@ -316,6 +318,7 @@ impl FileTable {
         delegations.files.entry(file).or_default().push(Delegation {
             info,
             is_recalled: false,
+            is_adopted,
             number,
             baseline,
             watch,
@@ -326,7 +329,7 @@ impl FileTable {
     /// Imports a delegation of an adopted client.
     pub fn adopt_delegation(&mut self, file: StateKey, info: DelegationInfo) {
         if !self.stateids.contains_key(&info.stateid.other) {
-            self.insert_delegation(file, info);
+            self.insert_delegation(file, info, true);
         }
     }
 
@@ -381,6 +384,11 @@ impl FileTable {
     /// Whether a client still holds a delegation.
     pub fn is_delegated(&self, file: StateKey, client: ClientId, stateid: &Stateid) -> bool {
         self.delegations.find(file, client, &stateid.other).is_some()
+    }
+
+    /// Whether a delegation came from the registry, with an adopted client.
+    pub(crate) fn is_adopted(&self, file: StateKey, client: ClientId, stateid: &Stateid) -> bool {
+        self.delegations.find(file, client, &stateid.other).is_some_and(|entry| entry.is_adopted)
     }
 
     /// DELEGRETURN.
