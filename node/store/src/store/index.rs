@@ -100,9 +100,9 @@ impl Chunk {
         (self.length_and_flags >> COUNT_SHIFT).checked_shr(epoch.saturating_sub(self.used) / HALF_LIFE).unwrap_or(0)
     }
 
-    /// Whether clients had read it more than once when it was last used.
+    /// Whether clients have read it more than once. The count forgets a first read that was long before the second.
     pub(super) fn was_reread(&self) -> bool {
-        self.uses(self.used) > 1
+        self.uses(self.used) > u32::from(!self.hit() || self.is_copy())
     }
 
     pub(super) fn is_offered(&self) -> bool {

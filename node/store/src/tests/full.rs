@@ -240,6 +240,18 @@ async fn most_valuable_tenth_of_a_store_has_half_of_its_hits_under_zipf() {
 }
 
 #[tokio::test]
+async fn chunk_is_worth_a_copy_after_its_second_read_however_long_ago_the_first_was() {
+    for files in [HELD / 8, HELD / 3, HELD / 8 * 7] {
+        let cache = full_cache();
+        let worth_a_copy = || cache.scan(|chunk| chunk.copy_claim().is_some()).flatten().count() as u32;
+        play(&cache, 0..files).await;
+        assert_eq!(worth_a_copy(), 0);
+        play(&cache, 0..files).await;
+        assert_eq!(worth_a_copy(), files);
+    }
+}
+
+#[tokio::test]
 async fn full_store_takes_only_hot_copies_and_protects_an_eighth_of_its_size() {
     let (cache, files) = (full_cache(), 100_000..100_000 + HELD);
     let offer = async |claim| {
