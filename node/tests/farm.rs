@@ -51,6 +51,13 @@ fn forebay() -> Command {
     command
 }
 
+fn spawn_source(home: &std::path::Path, address: SocketAddr, admin: SocketAddr) -> Process {
+    let mut command = forebay();
+    command.serve(&home.join("source"), address, admin);
+    command.arg(format!("--export=/tree=file://{},no_root_squash,backup=visible", home.join("tree").display()));
+    Process::spawn(&mut command, &home.join("log-source")).unwrap()
+}
+
 impl Farm {
     /// Starts a source with a directory tree, for a cluster of `expect` nodes. No node is started.
     pub fn new(expect: usize) -> Self {
@@ -64,11 +71,7 @@ impl Farm {
         std::fs::write(home.path().join("token"), TOKEN).unwrap();
         let address = SocketAddr::from((Ipv4Addr::new(127, net.0, net.1, 100), NFS));
         let admin = SocketAddr::new(address.ip(), ADMIN);
-        let tree = home.path().join("tree");
-        let mut command = forebay();
-        command.serve(&home.path().join("source"), address, admin);
-        command.arg(format!("--export=/tree=file://{},no_root_squash,backup=visible", tree.display()));
-        let source = Process::spawn(&mut command, &home.path().join("log-source")).unwrap();
+        let source = spawn_source(home.path(), address, admin);
         let farm = Self {
             home,
             net,
@@ -273,6 +276,13 @@ impl Farm {
     /// Suspends or resumes the source's process.
     pub fn freeze_source(&self, is_frozen: bool) {
         self.source.signal(if is_frozen { libc::SIGSTOP } else { libc::SIGCONT });
+    }
+
+    /// Kills the source, and starts it again after `outage`.
+    pub fn restart_source(&mut self, outage: impl FnOnce(&Self)) {
+        self.source.kill();
+        outage(self);
+        self.source = spawn_source(self.home.path(), self.source_address(), self.source_admin);
     }
 
     pub fn source_is_running(&mut self) -> bool {

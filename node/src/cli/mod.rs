@@ -189,7 +189,8 @@ fn runtime(has_local_source: bool) -> anyhow::Result<tokio::runtime::Runtime> {
     Ok(tokio::runtime::Builder::new_multi_thread()
         .worker_threads(workers)
         .thread_name("forebay")
-        .thread_stack_size(1 << 20)
+        // Without optimisation, an OPEN that reaches the source needs about half of this.
+        .thread_stack_size(2 << 20)
         .enable_all()
         .build()?)
 }

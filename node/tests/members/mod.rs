@@ -20,6 +20,7 @@ mod recalls;
 mod recovery;
 mod removed;
 mod restore;
+mod source_restart;
 mod stall;
 mod standalone;
 mod state;
