@@ -69,7 +69,11 @@ name = "/cached"
 source = "nfs://127.0.0.1:1/down"
 X
 printf '#!/bin/sh\ntest -e /run/joined\n' >/etc/forebay/pre-start
-printf '#!/bin/sh\nforebay status && touch /run/started\n' >/etc/forebay/post-start
+cat >/etc/forebay/post-start <<'X'
+#!/bin/sh
+# The exit status is 1, because the source of /cached is down.
+forebay status --json | grep '"state":"serving"' && touch /run/started
+X
 chmod 700 /etc/forebay/*-start
 check "a failed pre-start script blocks the node" sh -c '! systemctl start forebay && ! systemctl is-active forebay'
 touch /run/joined
