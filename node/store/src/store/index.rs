@@ -83,7 +83,8 @@ impl Chunk {
     pub(super) fn read(self, epoch: u32) -> Self {
         let mut flags = self.length_and_flags & !COPY;
         flags = if flags & UNREAD == 0 { flags | HIT } else { flags & !UNREAD };
-        let count = self.uses(epoch) + 1;
+        // Earlier uses count as at least one, or no chunk of a long loop would ever have been read twice.
+        let count = self.uses(epoch).max(self.uses(self.used).min(1)) + 1;
         if epoch / HALF_LIFE != self.used / HALF_LIFE || count == u32::from(HOT_USES) {
             flags &= !OFFERED;
         }
@@ -100,9 +101,9 @@ impl Chunk {
         (self.length_and_flags >> COUNT_SHIFT).checked_shr(epoch.saturating_sub(self.used) / HALF_LIFE).unwrap_or(0)
     }
 
-    /// Whether clients have read it more than once. The count forgets a first read that was long before the second.
+    /// Whether clients had read it more than once when it was last used.
     pub(super) fn was_reread(&self) -> bool {
-        self.uses(self.used) > u32::from(!self.hit() || self.is_copy())
+        self.uses(self.used) > 1
     }
 
     pub(super) fn is_offered(&self) -> bool {

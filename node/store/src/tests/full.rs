@@ -244,8 +244,9 @@ async fn chunk_is_worth_a_copy_after_its_second_read_however_long_ago_the_first_
     for files in [HELD / 8, HELD / 3, HELD / 8 * 7] {
         let cache = full_cache();
         let worth_a_copy = || cache.scan(|chunk| chunk.copy_claim().is_some()).flatten().count() as u32;
+        cache.admit(key(HELD.into(), 0), Bytes::from_static(&DATA), durable(), Fill::Warm).await;
         play(&cache, 0..files).await;
-        assert_eq!(worth_a_copy(), 0);
+        assert_eq!(worth_a_copy(), 0, "nor is one that was only warmed");
         play(&cache, 0..files).await;
         assert_eq!(worth_a_copy(), files);
     }
