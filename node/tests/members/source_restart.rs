@@ -20,9 +20,10 @@ fn deepest_stack(pid: u32) -> f64 {
         .filter(|line| line.starts_with(|it: char| !it.is_ascii_uppercase()))
         .map(|line| line.contains(" ---p 00000000 00:00 "));
     let guarded = is_guard
-        .zip(&mappings[1..])
-        .filter(|(is_guard, ((size, _), huge))| *is_guard && *size >= 512.0 && *huge == 0.0);
-    guarded.map(|(_, ((size, resident), _))| resident / size).fold(0.0, f64::max)
+        .zip(mappings.windows(2))
+        .filter_map(|(is_guard, pair)| (is_guard && pair[0].0.0 <= 64.0).then_some(pair[1]));
+    let stacks = guarded.filter(|((size, _), huge)| *size >= 512.0 && *huge == 0.0);
+    stacks.map(|((size, resident), _)| resident / size).fold(0.0, f64::max)
 }
 
 /// The first call in a new session also looks up the source's path. Such rare paths need stack beyond that of the usual
