@@ -44,8 +44,8 @@ pub(crate) struct Registry {
     /// The table's count of write delegations, which is readable without its lock.
     write_count: Arc<AtomicUsize>,
     write_hint: WriteDelegationHint,
-    /// Returned delegations that the registry replicas have yet to be notified of.
-    pending_returns: Mutex<Vec<DelegationReturn>>,
+    /// Returned delegations that the replicas have yet to be notified of, each with the other nodes that have its record.
+    pending_returns: Mutex<Vec<(DelegationReturn, Vec<NodeId>)>>,
     /// Nodes that run a release without the registry.
     legacy_nodes: Mutex<BTreeSet<NodeId>>,
     failures: Mutex<RecentFailures>,

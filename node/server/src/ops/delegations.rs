@@ -367,7 +367,8 @@ pub fn with_times(
 
 /// Validates the delegation stateid in an OPEN claim.
 pub fn check_claim(cx: &Context<'_>, stateid: &Stateid) -> Result<(), Status> {
-    cx.server.files.of_stateid(stateid)?.test(cx.client()?.id, stateid)
+    let mut files = cx.server.files.of_stateid(stateid)?;
+    files.test(cx.client()?.id, stateid).inspect(|()| files.confirm_delegation(stateid))
 }
 
 /// Adjusts attributes for a caller that has a delegation of the object, or has returned one in this COMPOUND. See

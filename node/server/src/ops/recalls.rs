@@ -39,8 +39,8 @@ use crate::{
 /// A holder that does not answer a recall loses its delegation after this fraction of a lease. A holder that answers,
 /// or that may have buffered writes, has the whole lease.
 const UNRESPONSIVE_DIVISOR: u32 = 4;
-/// How long a client must deny having an adopted read delegation. The grant cannot be on its way any more, so the registry
-/// has missed the return, or the client is returning it now. That may take long for a write delegation.
+/// How long a client must deny having an adopted read delegation, whose grant cannot be on its way any more. Linux also
+/// denies one that it is returning, but then claims its opens first, or flushes its writes.
 const ADOPTED_DENIAL: Duration = Duration::from_secs(2);
 /// The retry interval of CB_RECALL.
 const RECALL_RETRY: Duration = Duration::from_millis(500);
@@ -222,8 +222,7 @@ fn spawn_recall(server: &Arc<Server>, holder: DelegationInfo, reason: RecallReas
         }
         let (key, began, mut is_acknowledged) = (node.key(), Instant::now(), false);
         let (since, mut is_migrating) = (server.now(), false);
-        let is_adopted = kind == DelegationKind::Read && server.files.of(key).is_adopted(key, client, &stateid);
-        let mut denied_since = None;
+        let (mut denied_since, mut is_denied_for_long) = (None::<Instant>, false);
         let handle = handle(&server, node).await.unwrap_or_default();
         while server.files.of(key).is_delegated(key, client, &stateid) {
             let lease = Duration::from_millis(server.lease_ms());
@@ -236,6 +235,7 @@ fn spawn_recall(server: &Arc<Server>, holder: DelegationInfo, reason: RecallReas
                 is_acknowledged |= status == Some(Status::Ok);
                 let is_denied = matches!(status, Some(Status::BadStateid | Status::BadHandle));
                 denied_since = is_denied.then(|| denied_since.unwrap_or_else(Instant::now));
+                is_denied_for_long = denied_since.is_some_and(|since| since.elapsed() >= ADOPTED_DENIAL);
             }
             // A relay of an earlier release passes no callbacks, which is not the holder's fault.
             if !is_acknowledged && server.sessions.with_back_channel(client).is_none() {
@@ -249,8 +249,9 @@ fn spawn_recall(server: &Arc<Server>, holder: DelegationInfo, reason: RecallReas
             // A client may deny having a delegation whose grant it has not processed yet. If it still does at the
             // deadline, it has returned it with a stale filehandle. Do not revoke then, or it would search for the lost
             // delegation forever.
-            let is_unknown =
-                denied_since.is_some_and(|since| is_timed_out || is_adopted && since.elapsed() >= ADOPTED_DENIAL);
+            let is_unconfirmed =
+                || kind == DelegationKind::Read && server.files.of(key).is_unconfirmed(key, client, &stateid);
+            let is_unknown = denied_since.is_some() && is_timed_out || is_denied_for_long && is_unconfirmed();
             if is_acknowledged && reason == RecallReason::Removed || is_unknown {
                 // Notify the registry and the waiters as for a normal return.
                 if let Ok(info) = server.files.of(key).return_delegation(client, &stateid, server.now()) {

@@ -488,16 +488,19 @@ async fn delegation_unknown_to_client_is_dropped_without_revocation(through: Mod
 /// The registry may have missed the return. Only a new grant can still be on its way to the client.
 #[apply(in_virtual_time)]
 async fn writer_waits_briefly_for_an_adopted_delegation_that_its_client_denies() {
-    for (is_adopted, seconds) in [(false, 15), (true, 2)] {
+    for (is_adopted, is_claimed, seconds) in [(false, false, 15), (true, false, 2), (true, true, 15)] {
         let lab = lab(Mode::Direct, Delegations::Read).lease(Duration::from_secs(60));
         lab.files().put("file", "");
         let running = lab.start().await;
         let holder = Holder::connect(running.options("a", 0), OnRecall::BadStateid, None).await;
-        holder.read_delegation("file").await;
+        let claim = OpenClaim::DelegateCurrentFileHandle(holder.read_delegation("file").await);
         for info in running.server.files.delegated(0, 1).into_iter().filter(|_| is_adopted) {
             let mut files = running.server.files.of(info.node.key());
             files.return_delegation(info.client, &info.stateid, Now(0)).unwrap();
             files.adopt_delegation(info.node.key(), info);
+        }
+        if is_claimed {
+            done(&holder.session, at_then("data/file", [open_claiming("local", READ, claim)])).await;
         }
         let (writer, began) = (running.client("b").await, Instant::now());
         done(&writer, at_then("data/file", [setattr(Stateid::ANONYMOUS, &mode(0o600))])).await;

@@ -271,11 +271,9 @@ impl Coherence {
         }
         let Some(ring) = self.ring() else { return };
         let (now, mut by_node) = (self.now(), BTreeMap::<NodeId, Vec<DelegationReturn>>::new());
-        for entry in returned {
-            let mut table = self.registry.table.lock();
-            let mut nodes: BTreeSet<_> = replicas(&ring, entry.file).collect();
-            nodes.extend(table.copies(RecordKey { client: entry.client, file: entry.file }));
-            table.apply_return(entry, now);
+        for (entry, copies) in returned {
+            self.registry.table.lock().apply_return(entry, now);
+            let nodes: BTreeSet<_> = replicas(&ring, entry.file).chain(copies).collect();
             let others = nodes.into_iter().filter(|node| *node != self.me);
             others.for_each(|node| by_node.entry(node).or_default().push(entry));
         }
@@ -432,7 +430,10 @@ impl DelegationRegistry for Coherence {
     }
 
     fn returned(&self, returned: DelegationReturn) {
-        self.registry.pending_returns.lock().push(returned);
+        // A recall may remove the record before the return is sent.
+        let copies =
+            self.registry.table.lock().copies(RecordKey { client: returned.client, file: returned.file }).to_vec();
+        self.registry.pending_returns.lock().push((returned, copies));
     }
 
     async fn claim(&self, client: u64) -> ClaimedDelegations {

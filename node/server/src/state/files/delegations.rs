@@ -90,8 +90,8 @@ pub type RegistryId = (cluster::FileKey, u64);
 struct Delegation {
     info: DelegationInfo,
     is_recalled: bool,
-    /// It came from the registry, with an adopted client.
-    is_adopted: bool,
+    /// It came from the registry with an adopted client, which has not claimed an open with it since.
+    is_unconfirmed: bool,
     /// The order in which delegations were granted.
     number: u64,
     /// Of a read delegation: the change attribute at the last check. `None`: the holder has changed the file since.
@@ -306,7 +306,7 @@ impl FileTable {
             .collect()
     }
 
-    fn insert_delegation(&mut self, file: StateKey, info: DelegationInfo, is_adopted: bool) {
+    fn insert_delegation(&mut self, file: StateKey, info: DelegationInfo, is_unconfirmed: bool) {
         self.stateids.insert(info.stateid.other, file);
         let delegations = &mut self.delegations;
         delegations.count += 1;
@@ -318,7 +318,7 @@ impl FileTable {
         delegations.files.entry(file).or_default().push(Delegation {
             info,
             is_recalled: false,
-            is_adopted,
+            is_unconfirmed,
             number,
             baseline,
             watch,
@@ -386,9 +386,17 @@ impl FileTable {
         self.delegations.find(file, client, &stateid.other).is_some()
     }
 
-    /// Whether a delegation came from the registry, with an adopted client.
-    pub(crate) fn is_adopted(&self, file: StateKey, client: ClientId, stateid: &Stateid) -> bool {
-        self.delegations.find(file, client, &stateid.other).is_some_and(|entry| entry.is_adopted)
+    /// Records that the client has claimed an open with a delegation, as it does while it returns one.
+    pub(crate) fn confirm_delegation(&mut self, stateid: &Stateid) {
+        let file = self.stateids.get(&stateid.other).copied();
+        if let Some(entry) = file.and_then(|file| self.delegations.find_mut(file, stateid)) {
+            entry.is_unconfirmed = false;
+        }
+    }
+
+    /// Whether only the registry says that the client has a delegation.
+    pub(crate) fn is_unconfirmed(&self, file: StateKey, client: ClientId, stateid: &Stateid) -> bool {
+        self.delegations.find(file, client, &stateid.other).is_some_and(|entry| entry.is_unconfirmed)
     }
 
     /// DELEGRETURN.
