@@ -93,9 +93,12 @@ impl Balancer {
         ] {
             run(Command::new("ip").args(["netns", "exec", namespace, "sysctl", "-qw", setting]))?;
         }
+        // A SYN begins a new connection even from the port of an ended one, which Linux's lock manager always reuses.
         let tables = "table ip balancer {\n chain choose { type nat hook prerouting priority dstnat; }\n \
-             chain unseen { type filter hook output priority raw; }\n set ended { type ipv4_addr . inet_service; flags timeout; }\n \
-             chain end { type filter hook prerouting priority raw; ip saddr . tcp sport @ended notrack; }\n chain pass { type filter hook forward priority filter; }\n}\n";
+             chain unseen { type filter hook output priority raw; }\n set ended { type ipv4_addr . inet_service; flags dynamic, timeout; }\n \
+             chain end { type filter hook prerouting priority raw;\n \
+             tcp flags syn ip saddr . tcp sport @ended delete @ended { ip saddr . tcp sport }\n \
+             ip saddr . tcp sport @ended notrack; }\n chain pass { type filter hook forward priority filter; }\n}\n";
         // Exempt the SYN probes of `reset` from connection tracking.
         let probes = format!(
             "add rule ip balancer unseen ip saddr {} tcp sport {} tcp flags & syn == syn notrack\n",
