@@ -124,6 +124,8 @@ enum SequenceOutcome {
     Delay,
     /// The client had already received this sequence ID, in a call whose reply was lost.
     Replayed,
+    /// The same, or the client has reset its slot.
+    Misordered,
 }
 
 impl BackChannel {
@@ -195,7 +197,7 @@ impl BackChannel {
         (program, credential): (u32, &Credential),
         op: CallbackOp,
     ) -> Option<(Status, Option<CallbackReply>)> {
-        let mut last = self.sequence.lock().await;
+        let (mut last, mut misordered) = (self.sequence.lock().await, 0);
         for _ in 0..ATTEMPTS_MAX {
             let (path, minor_version) = self.path()?;
             let sequence = last.wrapping_add(1);
@@ -217,6 +219,11 @@ impl BackChannel {
                     return Some((status, reply));
                 }
                 Some(SequenceOutcome::Replayed) => *last = sequence,
+                Some(SequenceOutcome::Misordered) => {
+                    // A client cannot be more than one call ahead, so after a second refusal count up from the start.
+                    misordered += 1;
+                    *last = if misordered == 2 { 0 } else { sequence };
+                }
                 Some(SequenceOutcome::Delay) => tokio::time::sleep(RETRY_DELAY).await,
                 None => {
                     // Unbind the connection, unless it was just replaced, so that the client is asked to bind another.
@@ -263,9 +270,10 @@ fn decode_reply(record: Bytes) -> Option<SequenceOutcome> {
             Some(SequenceOutcome::Ran(status, reply))
         }
         CallbackReply::Sequence(Err(Status::Delay)) => Some(SequenceOutcome::Delay),
-        CallbackReply::Sequence(Err(Status::RetryUncachedRep | Status::SeqFalseRetry | Status::SeqMisordered)) => {
+        CallbackReply::Sequence(Err(Status::RetryUncachedRep | Status::SeqFalseRetry)) => {
             Some(SequenceOutcome::Replayed)
         }
+        CallbackReply::Sequence(Err(Status::SeqMisordered)) => Some(SequenceOutcome::Misordered),
         _ => None,
     }
 }
@@ -363,5 +371,12 @@ mod tests {
         assert_eq!(sequences(&[lost, ok, ok]).await, (vec![1, 1, 2], vec![false, true, true]));
         let used = (Status::RetryUncachedRep, true);
         assert_eq!(sequences(&[lost, used, ok, ok]).await, (vec![1, 1, 2, 3], vec![false, true, true]));
+    }
+
+    #[tokio::test]
+    async fn sequence_ids_follow_a_client_that_is_ahead_or_has_reset_its_slot() {
+        let (ok, refused) = ((Status::Ok, true), (Status::SeqMisordered, true));
+        assert_eq!(sequences(&[ok, refused, ok, ok]).await, (vec![1, 2, 3, 4], vec![true; 3]));
+        assert_eq!(sequences(&[ok, ok, refused, refused, ok]).await, (vec![1, 2, 3, 4, 1], vec![true; 3]));
     }
 }
