@@ -33,15 +33,10 @@ use crate::{
         StateKey,
         clients::MigrationState,
         files::{DelegationInfo, DelegationKind, Need},
+        recall::{Outcome, Recall, Situation},
     },
 };
 
-/// A holder that does not answer a recall loses its delegation after this fraction of a lease. A holder that answers,
-/// or that may have buffered writes, has the whole lease.
-const UNRESPONSIVE_DIVISOR: u32 = 4;
-/// How long a client must deny having an adopted read delegation, whose grant cannot be on its way any more. Linux also
-/// denies one that it is returning, but then claims its opens first, or flushes its writes.
-const ADOPTED_DENIAL: Duration = Duration::from_secs(2);
 /// The retry interval of CB_RECALL.
 const RECALL_RETRY: Duration = Duration::from_millis(500);
 /// The pause between attempts to resolve the files of adopted write delegations.
@@ -138,6 +133,12 @@ fn absent_status(server: &Server, client: ClientId) -> RecallStatus {
     if is_home(server, client) { RecallStatus::Returned } else { RecallStatus::NotHere }
 }
 
+/// The result of a recall that has not ended. A node without a lease revokes nothing, so it leaves the timeout to the
+/// file owner, as a failed node does.
+fn pending_status(server: &Server) -> RecallStatus {
+    if server.may_mutate() { RecallStatus::Asked } else { RecallStatus::NotHere }
+}
+
 #[async_trait]
 impl DelegationHost for ServerDelegationHost {
     async fn take_back(&self, record: &DelegationRecord) -> RecallStatus {
@@ -147,7 +148,7 @@ impl DelegationHost for ServerDelegationHost {
         let until = tokio::time::Instant::now() + PEER_RECALL_WAIT;
         while server.files.unresolved.contains(key) {
             if tokio::time::Instant::now() >= until {
-                return RecallStatus::Asked;
+                return pending_status(&server);
             }
             tokio::time::sleep(RESOLVE_RETRY).await;
         }
@@ -158,7 +159,7 @@ impl DelegationHost for ServerDelegationHost {
             let Some(recalled) = recalled else { return absent_status(&server, client) };
             recalled.into_iter().for_each(|holder| spawn_recall(&server, holder, RecallReason::Conflict));
             if tokio::time::timeout_at(until, returned).await.is_err() {
-                return RecallStatus::Asked;
+                return pending_status(&server);
             }
         }
     }
@@ -209,8 +210,7 @@ pub(super) async fn handle(server: &Server, node: ExportObject) -> Result<FileHa
     Ok(handle)
 }
 
-/// Recalls a delegation in the background until it is returned or revoked. A client cannot return the delegation of a
-/// removed file, so acknowledging the recall is enough then.
+/// Recalls a delegation in the background until it is returned or revoked.
 fn spawn_recall(server: &Arc<Server>, holder: DelegationInfo, reason: RecallReason) {
     let server = server.clone();
     server.metrics.delegations.recalled.increment(1);
@@ -220,54 +220,46 @@ fn spawn_recall(server: &Arc<Server>, holder: DelegationInfo, reason: RecallReas
             // The client has expired, which also freed its other delegations.
             return;
         }
-        let (key, began, mut is_acknowledged) = (node.key(), Instant::now(), false);
-        let (since, mut is_migrating) = (server.now(), false);
-        let (mut denied_since, mut is_denied_for_long) = (None::<Instant>, false);
+        let (key, since) = (node.key(), server.now());
+        let (mut recall, mut needs_whole_lease) = (Recall::new(Instant::now()), space_limit > 0);
         let handle = handle(&server, node).await.unwrap_or_default();
         while server.files.of(key).is_delegated(key, client, &stateid) {
             let lease = Duration::from_millis(server.lease_ms());
-            // Send the recall once more at the end, in case the client's return was not accepted.
-            if (!is_acknowledged || began.elapsed() >= lease)
+            recall.advance(server.may_mutate(), Instant::now());
+            if recall.is_due(lease)
                 && let Some(session) = server.sessions.with_back_channel(client)
             {
-                let recall = CbRecallArgs { stateid, truncate: false, handle: handle.clone() };
-                let status = session.callback_status(CallbackOp::Recall(recall)).await;
-                is_acknowledged |= status == Some(Status::Ok);
-                let is_denied = matches!(status, Some(Status::BadStateid | Status::BadHandle));
-                denied_since = is_denied.then(|| denied_since.unwrap_or_else(Instant::now));
-                is_denied_for_long = denied_since.is_some_and(|since| since.elapsed() >= ADOPTED_DENIAL);
+                let args = CbRecallArgs { stateid, truncate: false, handle: handle.clone() };
+                let status = session.callback_status(CallbackOp::Recall(args)).await;
+                recall.on_reply(status, Instant::now());
+                recall.advance(server.may_mutate(), Instant::now());
             }
             // A relay of an earlier release passes no callbacks, which is not the holder's fault.
-            if !is_acknowledged && server.sessions.with_back_channel(client).is_none() {
+            if !recall.is_acknowledged() && server.sessions.with_back_channel(client).is_none() {
                 let is_busy = server.sessions.of_client(client).iter().any(|session| session.busy(None));
-                is_migrating |=
+                needs_whole_lease |=
                     server.clients.lock().shared(client).is_some_and(|holder| holder.mark_unreachable(since, is_busy));
             }
-            let timeout =
-                if is_acknowledged || is_migrating || space_limit > 0 { lease } else { lease / UNRESPONSIVE_DIVISOR };
-            let is_timed_out = began.elapsed() >= timeout;
-            // A client may deny having a delegation whose grant it has not processed yet. If it still does at the
-            // deadline, it has returned it with a stale filehandle. Do not revoke then, or it would search for the lost
-            // delegation forever.
             let is_unconfirmed =
-                || kind == DelegationKind::Read && server.files.of(key).is_unconfirmed(key, client, &stateid);
-            let is_unknown = denied_since.is_some() && is_timed_out || is_denied_for_long && is_unconfirmed();
-            if is_acknowledged && reason == RecallReason::Removed || is_unknown {
-                // Notify the registry and the waiters as for a normal return.
-                if let Ok(info) = server.files.of(key).return_delegation(client, &stateid, server.now()) {
-                    delegations::report_return(server.delegation_registry(), &info, false);
-                }
-                server.files.returned.notify_waiters();
-                return;
-            }
-            if is_timed_out {
-                revoke(&server, key, &(client, stateid));
-                return;
+                kind == DelegationKind::Read && server.files.of(key).is_unconfirmed(key, client, &stateid);
+            let is_removed = reason == RecallReason::Removed;
+            match recall.outcome(Situation { lease, needs_whole_lease, is_unconfirmed, is_removed }) {
+                Outcome::Wait => {}
+                Outcome::Forget => return forget(&server, key, &(client, stateid)),
+                Outcome::Revoke => return revoke(&server, key, &(client, stateid)),
             }
             let returned = server.files.returned.notified();
             let _ = tokio::time::timeout(RECALL_RETRY, returned).await;
         }
     });
+}
+
+/// Ends a delegation as a return would.
+fn forget(server: &Server, key: StateKey, (client, stateid): &(ClientId, Stateid)) {
+    if let Ok(info) = server.files.of(key).return_delegation(*client, stateid, server.now()) {
+        delegations::report_return(server.delegation_registry(), &info, false);
+    }
+    server.files.returned.notify_waiters();
 }
 
 fn revoke(server: &Server, key: StateKey, (client, stateid): &(ClientId, Stateid)) {

@@ -17,6 +17,7 @@ pub mod locks;
 mod migration;
 pub(crate) mod mutations;
 pub(crate) mod nfs3_locks;
+pub(crate) mod recall;
 pub mod recovery;
 pub(crate) mod released;
 pub(crate) mod reports;

@@ -15,6 +15,7 @@ use forebay_fixtures::{
     ops::*,
     run, status,
 };
+use forebay_meta::state::{FileKey, NodeId};
 use forebay_proto::{
     nfs3,
     nfs4::{
@@ -34,11 +35,14 @@ use forebay_proto::{
 };
 use forebay_server::{
     files::{Delegations, ExportObject, ExportOptions},
+    ops::recalls::ServerDelegationHost,
     state::{
         Now,
+        clients::DelegationCapabilities,
         files::{DelegationInfo, DelegationKind, DelegationRequest},
     },
 };
+use forebay_vfs::delegation::{DelegationHost as _, DelegationRecord, RecallStatus};
 
 use super::slots::sequence;
 
@@ -505,6 +509,52 @@ async fn writer_waits_briefly_for_an_adopted_delegation_that_its_client_denies()
         let (writer, began) = (running.client("b").await, Instant::now());
         done(&writer, at_then("data/file", [setattr(Stateid::ANONYMOUS, &mode(0o600))])).await;
         assert_eq!((began.elapsed().as_secs(), flags(&holder.session).await), (seconds, 0));
+    }
+}
+
+/// The registry's record of a delegation.
+fn record_of(info: &DelegationInfo) -> DelegationRecord {
+    let DelegationInfo { client, user, stateid, node, change, .. } = info;
+    let (limits, capabilities) = (None::<(u64, bool)>, DelegationCapabilities::default());
+    let payload = (stateid.other, stateid.seqid, node.fsid, node.file.handle(), user, change, limits, capabilities);
+    DelegationRecord {
+        file: FileKey { fsid: node.fsid, fileid: 0 },
+        client: client.0,
+        home: NodeId(0),
+        number: 1,
+        what: forebay_cluster::codec::encode(&payload),
+        is_to_write: false,
+        is_revoked: false,
+    }
+}
+
+/// Another node may have adopted the client, and a revocation would hide its delegation from later recalls. The file
+/// owner must not wait for this node either.
+#[apply(in_virtual_time)]
+async fn node_without_a_lease_leaves_revocation_to_the_file_owner() {
+    for (on_recall, seconds) in [(OnRecall::NoReply, 15), (OnRecall::AckOnly, 58)] {
+        let lab = lab(Mode::Direct, Delegations::Read).lease(Duration::from_secs(60));
+        lab.files().put("file", "");
+        let running = lab.start().await;
+        let (server, host) = (&running.server, ServerDelegationHost(Arc::downgrade(&running.server)));
+        let holder = Holder::connect(running.options("a", 0), on_recall, None).await;
+        holder.read_delegation("file").await;
+        let record = record_of(&server.files.delegated(0, 1)[0]);
+        server.on_lease_renewed(Instant::now(), Duration::from_secs(2)).await;
+        assert_eq!(host.take_back(&record).await, RecallStatus::Asked);
+
+        tokio::time::sleep(Duration::from_secs(180)).await;
+        assert_eq!(flags(&holder.session).await, 0, "revoked without a node lease");
+        assert_eq!(host.take_back(&record).await, RecallStatus::NotHere);
+
+        // The holder could not flush meanwhile, so that time does not count.
+        let renewed = Instant::now();
+        server.on_lease_renewed(renewed, Duration::from_secs(3_600)).await;
+        while host.take_back(&record).await == RecallStatus::Asked {
+            flags(&holder.session).await;
+        }
+        assert!(renewed.elapsed().as_secs().abs_diff(seconds) <= 1, "revoked after {:?}", renewed.elapsed());
+        assert_eq!(flags(&holder.session).await, RECALLABLE_STATE_REVOKED);
     }
 }
 
