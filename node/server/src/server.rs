@@ -341,15 +341,11 @@ impl Server {
         self.mutations.lease.is_valid_at(Instant::now())
     }
 
-    /// Renews the node lease from `sent` on. After a gap, it first drops the clients that other nodes have adopted.
+    /// Renews the node lease from `sent` on. After a gap, it first drops the state that the cluster has taken from it.
     pub async fn on_lease_renewed(&self, sent: Instant, valid: Duration) {
-        if !self.mutations.lease.is_valid_at(sent) {
-            if self.plane.catch_up().await.is_err() {
-                return;
-            }
-            self.drop_migrated_clients();
+        if self.mutations.lease.is_valid_at(sent) || self.drop_lost_state(sent).await.is_ok() {
+            self.mutations.lease.renew(sent, valid);
         }
-        self.mutations.lease.renew(sent, valid);
     }
 
     /// Begins a drain: new clients are relayed to other nodes.

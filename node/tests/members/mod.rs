@@ -9,6 +9,7 @@ mod failover;
 mod fencing;
 mod growth;
 mod layouts;
+mod lease_gaps;
 mod lifecycle;
 mod lock_contention;
 mod nfs3_locks;

@@ -21,7 +21,7 @@ use crate::{
 /// Enough files that each node is the file owner of some.
 const FILES: usize = 12;
 
-fn name(number: usize) -> String {
+pub fn name(number: usize) -> String {
     format!("made{number}")
 }
 
@@ -39,14 +39,14 @@ async fn writer(farm: &Farm) -> Holder {
 }
 
 /// Creates a file and retries until it is delegated: a node that has just joined may not know the ring yet.
-async fn create_delegated(session: &Session, number: usize) {
+pub async fn create_delegated(session: &Session, number: usize) -> Stateid {
     let until = Instant::now() + Duration::from_secs(20);
     loop {
         let create = || ops::at_then("tree", [ops::create("o", &name(number), ops::BOTH)]);
         let made = value!(run_retrying(session, create).await, Open);
         done(session, at(number, ops::close(made.stateid))).await;
-        if matches!(made.delegation, OpenDelegation::Write(_)) {
-            return;
+        if let OpenDelegation::Write(delegation) = &made.delegation {
+            return delegation.stateid;
         }
         assert!(Instant::now() < until, "{made:?} of file {number}");
         tokio::time::sleep(Duration::from_millis(50)).await;

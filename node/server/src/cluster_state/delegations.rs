@@ -139,6 +139,15 @@ pub async fn adopt(
     results.fold(initial, |all, result| std::future::ready(add(all, result))).await
 }
 
+/// Tells the registry that a client is at this node, and returns those of its delegations that have been revoked.
+pub(crate) async fn claim_revoked(registry: &dyn DelegationRegistry, client: ClientId) -> Vec<(StateKey, Stateid)> {
+    let identify = |record: DelegationRecord| {
+        let Payload { other, seqid, .. } = decode(&record.what, RECORD_MAX)?;
+        Some((file_of(&record)?, Stateid { seqid, other }))
+    };
+    registry.claim(client.0).await.kept.into_iter().filter(|record| record.is_revoked).filter_map(identify).collect()
+}
+
 /// Puts a recovered delegation in the file table.
 fn install(files: &StateTable, record: &DelegationRecord, node: ExportObject) {
     let Some(Payload { other, seqid, user, change, write, .. }) = decode(&record.what, RECORD_MAX) else { return };

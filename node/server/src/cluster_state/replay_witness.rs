@@ -136,6 +136,49 @@ impl CallLog {
     }
 }
 
+/// This node's calls that have ended, and whose records are still at the witness.
+#[derive(Debug, Default)]
+struct OwnCalls {
+    /// Those whose outcome is unknown. Their records must stay, because the retry may go to another node.
+    abandoned: CallLog,
+    /// The others, oldest first.
+    finished: VecDeque<(Call, Instant)>,
+}
+
+impl OwnCalls {
+    fn abandon(&mut self, call: Call, now: Instant) {
+        self.abandoned.add(call, NO_EPOCH, now);
+    }
+
+    fn is_abandoned(&self, call: Call, now: Instant) -> bool {
+        // Any epoch but that of the entries.
+        self.abandoned.contains(call, !NO_EPOCH, now)
+    }
+
+    /// Does nothing if the call was abandoned, or the queue is full.
+    fn finish(&mut self, call: Call, now: Instant) {
+        if self.finished.len() < CALLS_MAX && !self.is_abandoned(call, now) {
+            self.finished.push_back((call, now));
+        }
+    }
+
+    /// Finishes an abandoned call that was retried here. `false`: there is none.
+    fn take_abandoned(&mut self, call: Call, now: Instant) -> bool {
+        let is_abandoned = self.is_abandoned(call, now);
+        self.abandoned.remove(&[call], NO_EPOCH);
+        if is_abandoned {
+            self.finish(call, now);
+        }
+        is_abandoned
+    }
+
+    /// Removes and returns a batch of calls whose clients must have received their replies.
+    fn take_answered(&mut self, now: Instant) -> Vec<Call> {
+        let count = self.finished.iter().take_while(|(_, at)| now.duration_since(*at) > ANSWERED_AFTER).count();
+        self.finished.drain(..count.min(PRUNE_BATCH)).map(|(call, _)| call).collect()
+    }
+}
+
 /// Records this node's non-idempotent calls at its witness, and stores the records of other nodes.
 pub struct ReplayWitness {
     me: NodeId,
@@ -143,12 +186,9 @@ pub struct ReplayWitness {
     metadata: MetadataStore,
     control: Arc<dyn Control>,
     witnessed: Mutex<CallLog>,
-    /// This node's calls whose outcome is unknown.
-    abandoned: Mutex<CallLog>,
+    own: Mutex<OwnCalls>,
     /// Other nodes' records that have turned a retry into a success here.
     used: Mutex<CallLog>,
-    /// This node's finished calls, oldest first.
-    finished: Mutex<VecDeque<(Call, Instant)>>,
     in_flight: Arc<Semaphore>,
 }
 
@@ -167,9 +207,8 @@ impl ReplayWitness {
             metadata: node.plane.clone(),
             control: node.control.clone(),
             witnessed: Mutex::default(),
-            abandoned: Mutex::default(),
+            own: Mutex::default(),
             used: Mutex::default(),
-            finished: Mutex::default(),
             in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
         });
         node.register_service(this.clone());
@@ -204,20 +243,22 @@ impl ReplayWitness {
 
     /// Records a call that this node abandoned when its lease ended. The client may retry it here.
     pub(crate) fn record_abandoned(&self, client: ClientId, digest: u64) {
-        self.abandoned.lock().add(Call { client: client.0, digest }, NO_EPOCH, Instant::now());
+        self.own.lock().abandon(Call { client: client.0, digest }, Instant::now());
     }
 
     /// Whether this node has abandoned a call of the client that may still be retried.
     pub(crate) fn has_abandoned(&self, client: ClientId) -> bool {
-        self.abandoned.lock().0.iter().any(|logged| logged.call.client == client.0 && logged.at.elapsed() <= RECORD_TTL)
+        self.own
+            .lock()
+            .abandoned
+            .0
+            .iter()
+            .any(|logged| logged.call.client == client.0 && logged.at.elapsed() <= RECORD_TTL)
     }
 
     /// Uses up the record of an abandoned call. `false`: there is none.
     pub(crate) fn take_abandoned(&self, client: ClientId, digest: u64) -> bool {
-        let (call, mut abandoned) = (Call { client: client.0, digest }, self.abandoned.lock());
-        let is_recorded = abandoned.contains(call, self.epoch, Instant::now());
-        abandoned.remove(&[call], NO_EPOCH);
-        is_recorded
+        self.own.lock().take_abandoned(Call { client: client.0, digest }, Instant::now())
     }
 
     /// Marks another node's record as used: one execution explains one retry. `false`: it was used before.
@@ -229,19 +270,9 @@ impl ReplayWitness {
     }
 
     /// Queues a finished call, so that its record at the witness is removed after `ANSWERED_AFTER`. Called just before
-    /// the reply is sent. Does nothing if the queue is full.
+    /// the reply is sent. Does nothing if the call was abandoned, or the queue is full.
     pub fn end_call(&self, client: ClientId, digest: u64) {
-        let mut finished = self.finished.lock();
-        if finished.len() < CALLS_MAX {
-            finished.push_back((Call { client: client.0, digest }, Instant::now()));
-        }
-    }
-
-    /// Removes and returns a batch of calls whose clients must have received their replies.
-    fn take_answered(&self, now: Instant) -> Vec<Call> {
-        let mut finished = self.finished.lock();
-        let count = finished.iter().take_while(|(_, at)| now.duration_since(*at) > ANSWERED_AFTER).count();
-        finished.drain(..count.min(PRUNE_BATCH)).map(|(call, _)| call).collect()
+        self.own.lock().finish(Call { client: client.0, digest }, Instant::now());
     }
 
     /// Whether another process has recorded the call, at this node or any other.
@@ -278,7 +309,7 @@ async fn prune_answered(this: Weak<ReplayWitness>) {
         tokio::time::sleep(PRUNE_INTERVAL).await;
         let Some(this) = this.upgrade() else { return };
         loop {
-            let calls = this.take_answered(Instant::now());
+            let calls = this.own.lock().take_answered(Instant::now());
             let (is_last, Some(witness)) = (calls.len() < PRUNE_BATCH, this.witness()) else { break };
             if !calls.is_empty() {
                 let message = Message::Remove { calls, epoch: this.epoch };
@@ -329,6 +360,17 @@ mod tests {
         assert_eq!(bytes(Message::Record { call, epoch }), [1_u8, 0, 5, 6, 7]);
         assert_eq!(bytes(Message::Query { call, epoch }), [1_u8, 1, 5, 6, 7]);
         assert_eq!(bytes(Message::Remove { calls: vec![call], epoch }), [1_u8, 2, 1, 5, 6, 7]);
+    }
+
+    #[test]
+    fn record_of_an_abandoned_call_stays_until_its_retry() {
+        let (ended, call, mut own) = (Instant::now(), |digest| Call { client: 1, digest }, OwnCalls::default());
+        own.abandon(call(1), ended);
+        [1, 2].into_iter().for_each(|digest| own.finish(call(digest), ended));
+        let retried = ended + 2 * ANSWERED_AFTER;
+        assert_eq!(own.take_answered(retried), [call(2)]);
+        assert!(own.take_abandoned(call(1), retried) && !own.take_abandoned(call(1), retried));
+        assert_eq!(own.take_answered(retried + 2 * ANSWERED_AFTER), [call(1)]);
     }
 
     #[test]

@@ -245,8 +245,8 @@ fn spawn_recall(server: &Arc<Server>, holder: DelegationInfo, reason: RecallReas
             let is_removed = reason == RecallReason::Removed;
             match recall.outcome(Situation { lease, needs_whole_lease, is_unconfirmed, is_removed }) {
                 Outcome::Wait => {}
-                Outcome::Forget => return forget(&server, key, &(client, stateid)),
-                Outcome::Revoke => return revoke(&server, key, &(client, stateid)),
+                Outcome::Forget => return forget(&server, key, client, &stateid),
+                Outcome::Revoke => return server.revoke_delegation(key, client, &stateid),
             }
             let returned = server.files.returned.notified();
             let _ = tokio::time::timeout(RECALL_RETRY, returned).await;
@@ -255,22 +255,10 @@ fn spawn_recall(server: &Arc<Server>, holder: DelegationInfo, reason: RecallReas
 }
 
 /// Ends a delegation as a return would.
-fn forget(server: &Server, key: StateKey, (client, stateid): &(ClientId, Stateid)) {
-    if let Ok(info) = server.files.of(key).return_delegation(*client, stateid, server.now()) {
+fn forget(server: &Server, key: StateKey, client: ClientId, stateid: &Stateid) {
+    if let Ok(info) = server.files.of(key).return_delegation(client, stateid, server.now()) {
         delegations::report_return(server.delegation_registry(), &info, false);
     }
-    server.files.returned.notify_waiters();
-}
-
-fn revoke(server: &Server, key: StateKey, (client, stateid): &(ClientId, Stateid)) {
-    let Some(info) = server.files.of(key).revoke(key, *client, stateid) else { return };
-    delegations::report_return(server.delegation_registry(), &info, true);
-    if let Some(client) = server.clients.lock().shared(*client) {
-        client.count_revoked();
-    }
-    server.metrics.delegations.revoked.increment(1);
-    let name = server.clients.lock().name(*client);
-    tracing::warn!(client = client.0, name, "delegation revoked: the client did not return it after a recall");
     server.files.returned.notify_waiters();
 }
 

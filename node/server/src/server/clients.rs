@@ -8,13 +8,16 @@ use forebay_meta::{
     Command,
     state::{ClientRecord, FORGET_MAX, is_host_id},
 };
-use forebay_proto::nfs4::{ClientId, Status};
+use forebay_proto::nfs4::{ClientId, Stateid, Status};
 
 use super::Server;
-use crate::state::{
-    Now,
-    clients::{ClientShared, Clients, MigrationState},
-    lifecycle::Presence,
+use crate::{
+    cluster_state::delegations,
+    state::{
+        Now, StateKey,
+        clients::{ClientShared, Clients, MigrationState},
+        lifecycle::Presence,
+    },
 };
 
 /// An expired client without conflicts keeps its state for this many leases (a courtesy client).
@@ -186,6 +189,19 @@ impl Server {
         let removed: Vec<ClientId> =
             expired.into_iter().filter(is_removable).filter(|client| self.take_expired(*client)).collect();
         self.free_clients(&removed).await;
+    }
+
+    /// Revokes a delegation, if the client still has it.
+    pub(crate) fn revoke_delegation(&self, key: StateKey, client: ClientId, stateid: &Stateid) {
+        let Some(info) = self.files.of(key).revoke(key, client, stateid) else { return };
+        delegations::report_return(self.delegation_registry(), &info, true);
+        if let Some(client) = self.clients.lock().shared(client) {
+            client.count_revoked();
+        }
+        self.metrics.delegations.revoked.increment(1);
+        let name = self.clients.lock().name(client);
+        tracing::warn!(client = client.0, name, "delegation revoked: the client did not return it after a recall");
+        self.files.returned.notify_waiters();
     }
 
     /// Resolves a conflict with `holder`. Returns `Ok` if its lease had expired and the caller may retry, else

@@ -1,12 +1,13 @@
 //! Client migration: adopting the clients of a failed or draining node, and releasing this node's own.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use forebay_meta::{
     Command, MetadataError, Reply,
     state::{ClientRecord, Home},
 };
 use forebay_proto::nfs4::ClientId;
+use futures_util::future::join_all;
 
 use super::{Failover, Server};
 use crate::{
@@ -16,6 +17,8 @@ use crate::{
 
 /// The polling interval while another call adopts the client.
 const ADOPTION_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// A file owner waits at least 15 s for an unreachable holder, so a shorter gap in the node lease costs no delegation.
+const GAP_WITHOUT_REVOCATIONS: Duration = Duration::from_secs(10);
 
 /// Marks a client as being adopted until dropped.
 struct AdoptionGuard<'a> {
@@ -64,6 +67,41 @@ impl Server {
             self.lifecycle.lock().end_removal(client);
             self.drop_migrated(client);
         }
+    }
+
+    /// Drops what the cluster has taken from this node during a gap in its lease that ends at `until`: clients that were
+    /// adopted or removed, and delegations that were revoked.
+    ///
+    /// # Errors
+    ///
+    /// The metadata store is unavailable.
+    pub(super) async fn drop_lost_state(&self, until: Instant) -> Result<(), MetadataError> {
+        // A client is confirmed after its record is committed, so the replica will have the records of these.
+        let mut removed = self.clients.lock().ids();
+        self.plane.catch_up().await?;
+        self.drop_migrated_clients();
+        self.plane.read(|state| removed.retain(|client| !state.clients.is_recorded(client.0)));
+        for client in removed {
+            let name = self.clients.lock().name(client);
+            tracing::warn!(client = client.0, name, "client was removed while this node had no lease");
+            self.supersede(client);
+        }
+        if until.checked_sub(GAP_WITHOUT_REVOCATIONS).is_some_and(|at| !self.mutations.lease.is_valid_at(at)) {
+            self.apply_revocations().await;
+        }
+        Ok(())
+    }
+
+    /// Revokes the write delegations that file owners have revoked while they could not reach this node. Read delegations
+    /// are recalled during such a gap anyway.
+    async fn apply_revocations(&self) {
+        let Some(registry) = self.delegation_registry() else { return };
+        let claims = self.files.write_holders().into_iter().map(|client| async move {
+            for (key, stateid) in delegations::claim_revoked(&**registry, client).await {
+                self.revoke_delegation(key, client, &stateid);
+            }
+        });
+        join_all(claims).await;
     }
 
     /// Whether the metadata store assigns a client to this node that is not in its tables. That happens if the leader

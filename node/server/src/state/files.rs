@@ -196,6 +196,11 @@ impl StateTable {
         self.shards.iter().skip(part % parts).step_by(parts).flat_map(|shard| shard.lock().to_revalidate()).collect()
     }
 
+    /// The clients that hold write delegations.
+    pub(crate) fn write_holders(&self) -> HashSet<ClientId> {
+        self.shards.iter().flat_map(|shard| shard.lock().write_holders()).collect()
+    }
+
     /// The sum of the space limits of all write delegations.
     pub fn reserved_space(&self) -> u64 {
         self.delegated.reserved_space.load(Ordering::Acquire)

@@ -29,7 +29,7 @@ use forebay_vfs::{
 };
 
 use crate::shared::{
-    cluster::{Cluster, options},
+    cluster::{Cluster, META_NODE, options},
     delegation_clients::{ClientState, Clients, Delegation, Frontend, NodeClients},
     histories::environment,
 };
@@ -422,6 +422,47 @@ async fn returned_delegation_does_not_come_back_in_a_later_migration() {
     tokio::time::sleep(Duration::from_millis(500)).await;
     let files = |records: &[DelegationRecord]| records.iter().map(|record| record.file).collect::<Vec<_>>();
     assert_eq!(files(&node(4).claim(0).await.kept), files(&kept[15..]));
+}
+
+/// Cuts node 3 from the metadata store, and has node 1 grant the cluster's first write delegations meanwhile.
+async fn delegate_while_a_node_is_lost() -> (Cluster, Vec<FileKey>) {
+    let cluster = Cluster::start(3, options(Consistency::Scratch)).await;
+    let (home, lost) = (&cluster.node(1).coherence, &cluster.node(3).coherence);
+    while lost.are_written() {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    cluster.net.cut(NodeId(3), META_NODE);
+    while home.ring().unwrap().contains(NodeId(3)) {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let files: Vec<_> = (0..12).map(|fileid| FileKey { fsid: 1, fileid }).collect();
+    for file in &files {
+        while home.keep(*file, 0, Bytes::new(), true).await.is_none() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+    (cluster, files)
+}
+
+/// The holder of a write delegation locks locally, so a lock at another node would be a second one.
+#[apply(in_virtual_time)]
+async fn lost_node_does_not_clear_a_file_for_a_lock_by_its_outdated_records() {
+    let (cluster, files) = delegate_while_a_node_is_lost().await;
+    let (home, lost) = (&cluster.node(1).coherence, &cluster.node(3).coherence);
+    let own: Vec<_> = files.into_iter().filter(|file| lost.ring().unwrap().file_owner(*file) == NodeId(3)).collect();
+    assert!(home.is_written(own[0], None));
+    assert!(!lost.clear(own[0]).await);
+    cluster.net.heal();
+    cluster.wait_converged().await;
+    assert!(lost.clear(own[0]).await);
+}
+
+#[apply(in_virtual_time)]
+async fn returning_node_learns_that_write_delegations_are_in_use() {
+    let (cluster, _) = delegate_while_a_node_is_lost().await;
+    cluster.net.heal();
+    cluster.wait_converged().await;
+    assert!(cluster.node(3).coherence.are_written());
 }
 
 /// A node is rolled back to a release that would mutate files without recalling delegations.

@@ -32,7 +32,7 @@ const FLUSH_RPC_TIMEOUT: Duration = RPC_TIMEOUT.saturating_mul(2);
 type ReplicaSets = Vec<Vec<NodeId>>;
 
 impl Coherence {
-    /// Notifies all other nodes that this node grants write delegations. Returns whether all have acknowledged.
+    /// Notifies all other nodes that write delegations are in use. Returns whether all have acknowledged.
     pub(super) async fn announce_write_delegations(&self) -> bool {
         self.registry.write_hint.mark_in_use();
         let unnotified = self.registry.write_hint.unnotified(self.active_peers()).into_iter();
@@ -45,9 +45,14 @@ impl Coherence {
         unacked.is_empty()
     }
 
-    /// Asks all other nodes whether write delegations are in use, unless that is already known.
+    /// Asks all other nodes whether write delegations are in use, unless that is already known. If they are, it notifies
+    /// the nodes that have entered the ring, which may have asked before the first one was granted.
     pub(crate) async fn refresh_write_hint(self: Arc<Self>) {
-        if !self.registry.write_hint.may_be_in_use() || self.registry.write_hint.is_in_use() {
+        if self.registry.write_hint.is_in_use() {
+            self.announce_write_delegations().await;
+            return;
+        }
+        if !self.registry.write_hint.may_be_in_use() {
             return;
         }
         // This cursor is past the last record, so the replies carry only the flags.

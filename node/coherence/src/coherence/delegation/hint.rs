@@ -14,7 +14,7 @@ pub struct WriteDelegationHint {
     in_use: AtomicBool,
     /// All other nodes have been asked since this process began.
     is_known: AtomicBool,
-    /// Nodes that have been notified that this node grants write delegations.
+    /// Nodes that have been notified by this node that write delegations are in use.
     notified: Mutex<BTreeSet<NodeId>>,
 }
 

@@ -66,8 +66,16 @@ impl Coherence {
     }
 
     async fn recall_all_for(&self, writer: NodeId, file: FileKey) -> bool {
+        let deadline = Instant::now() + RECALL_ALL_TIMEOUT;
+        // Without a lease, or before the handoff of the file, this node may lack records.
+        while !self.inner.read().owner.acts_as_owner(file, self.now()) {
+            if Instant::now() >= deadline || self.route(file) != Route::Mine {
+                return false;
+            }
+            self.wait_to_retry().await;
+        }
         self.registry.table.lock().start_cooldown(file, self.now());
-        self.recall_delegations(file, writer, &mut Vec::new(), Instant::now() + RECALL_ALL_TIMEOUT).await
+        self.recall_delegations(file, writer, &mut Vec::new(), deadline).await
     }
 
     /// Recalls the delegations of a file that node `writer` is about to mutate. Returns `false` if some remain at

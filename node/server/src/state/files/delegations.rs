@@ -429,6 +429,11 @@ impl FileTable {
         Some(entry)
     }
 
+    pub(super) fn write_holders(&self) -> Vec<ClientId> {
+        let all = self.delegations.files.values().flatten().map(|entry| &entry.info);
+        all.filter(|info| info.kind == DelegationKind::Write).map(|info| info.client).collect()
+    }
+
     /// FREE_STATEID for a revoked delegation. Returns whether the stateid was one.
     pub fn free_revoked(&mut self, client: ClientId, stateid: &Stateid) -> bool {
         let is_revoked = self.delegations.revoked.get(&stateid.other) == Some(&client);
