@@ -134,7 +134,7 @@ variable "direct_reads" {
 }
 
 variable "monitoring_cidrs" {
-  description = "CIDR blocks from which Prometheus scrapes the nodes on port 9049. They can read metrics and status; actions require the admin token."
+  description = "CIDR blocks from which Prometheus scrapes the nodes on port 9049. They can read metrics, status, users and paths; actions require the admin token."
   type        = list(string)
   default     = []
 

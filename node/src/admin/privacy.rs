@@ -12,8 +12,8 @@ use axum::{
 use super::{AdminState, cache::Refusal};
 use crate::config::AdminReads;
 
-const PRIVATE_ROUTES: [&str; 6] =
-    ["/v1/clients", "/v1/doctor", "/v1/doctor/cluster", "/v1/jobs", "/v1/live", "/v1/locks"];
+const PRIVATE_ROUTES: [&str; 7] =
+    ["/v1/backup", "/v1/clients", "/v1/doctor", "/v1/doctor/cluster", "/v1/jobs", "/v1/live", "/v1/locks"];
 
 /// Whether a web page of another site could have sent the request, by making its own name resolve to loopback.
 fn has_foreign_host(headers: &HeaderMap) -> bool {

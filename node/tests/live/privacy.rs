@@ -25,8 +25,9 @@ fn users_and_paths_need_an_own_host_name_and_optionally_the_token() {
     let export = format!("--export=/tree={}", farm.source_url("/tree"));
     farm.start_standalone(0, &[export.clone(), token.clone()]);
     farm.start_standalone(2, &[export.clone(), "--admin-reads=open".into()]);
+    farm.start_standalone(3, std::slice::from_ref(&export));
     farm.start_standalone(1, &[export, token, "--admin-reads=token".into()]);
-    farm.wait("the nodes", || (0..3).all(|node| farm.status(node).is_some()));
+    farm.wait("the nodes", || (0..4).all(|node| farm.status(node).is_some()));
     let (own, foreign) = ("Host: localhost:9049\r\n", "Host: site.example\r\n");
     let authorised = format!("{foreign}Authorization: Bearer {ADMIN_TOKEN}\r\n");
     for path in PRIVATE {
@@ -34,6 +35,11 @@ fn users_and_paths_need_an_own_host_name_and_optionally_the_token() {
         assert_eq!([own, foreign, &authorised].map(|it| is_refused(0, it)), [None, Some(403), None], "{path}");
         assert_eq!([own, foreign, &authorised].map(|it| is_refused(1, it)), [Some(401), Some(403), None], "{path}");
         assert_eq!(is_refused(2, foreign), None, "{path}");
+    }
+    // A page of a rebound name is same-origin, so it can set this header and sends no `Origin`.
+    for action in ["/v1/backup", "/v1/locks?path=/tree"] {
+        let is_refused = |host| status(&farm, 3, action, &format!("{host}X-Forebay: 1\r\n")) == 403;
+        assert_eq!([own, foreign].map(is_refused), [false, true], "{action}");
     }
     assert_eq!(["/", "/healthz", "/metrics", "/status"].map(|path| status(&farm, 1, path, foreign)), [200; 4]);
     for command in [&["clients"][..], &["locks"], &["jobs"], &["top", "--once"], &["doctor", "--interval=0.5"]] {

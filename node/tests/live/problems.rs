@@ -112,6 +112,7 @@ fn failed_pin_and_rule_without_exports_are_problems() {
     assert!(!appears(&farm, 0, "discovery-failed", "cannot discover"), "the problem is critical");
     assert!(!forebay(farm.admin(0), None, &["pin", "/t"]).status.success());
     appears(&farm, 0, "pin-failed", "has failed for");
+    assert!(!farm.http_get(farm.admin(0), "/status").unwrap().contains("too-large"), "problems name no paths");
     assert!(forebay(farm.admin(0), None, &["unpin", "/t"]).status.success());
     clears(&farm, 0, "pin-failed");
 }

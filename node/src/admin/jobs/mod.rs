@@ -75,15 +75,11 @@ pub(super) fn are_enabled(admin: &AdminState) -> bool {
     admin.server.plane.read(|state| state.supports(Feature::CacheJobs))
 }
 
-/// The pins whose last run has failed for some files, by name.
-pub(super) fn failed_pins(admin: &AdminState) -> Vec<(String, JobStatus)> {
-    let records: Vec<_> = admin
-        .server
-        .plane
-        .read(|state| state.jobs().iter().map(|(name, it)| (name.clone(), it.status.clone())).collect());
-    let statuses =
-        records.into_iter().filter_map(|(name, status)| Some((name, serde_json::from_slice(&status.0).ok()?)));
-    statuses.filter(|(_, status): &(_, JobStatus)| status.is_pin && status.state == JobState::Failed).collect()
+/// The pins whose last run has failed for some files.
+pub(super) fn failed_pins(admin: &AdminState) -> Vec<JobStatus> {
+    let records: Vec<_> = admin.server.plane.read(|state| state.jobs().values().map(|it| it.status.clone()).collect());
+    let statuses = records.into_iter().filter_map(|status| serde_json::from_slice(&status.0).ok());
+    statuses.filter(|status: &JobStatus| status.is_pin && status.state == JobState::Failed).collect()
 }
 
 /// Brings this node's replica up to date. Without a quorum it has to do as it is.

@@ -64,13 +64,9 @@ pub(super) fn add(admin: &AdminState, findings: &mut Vec<Finding>) {
             advice,
         );
     }
-    for (name, status) in jobs::failed_pins(admin).into_iter().take(PINS_SHOWN) {
-        let first = status.failures.first().map(|it| format!(": {:?}: {:?}", it.path, it.reason)).unwrap_or_default();
-        let (failed, files) = (status.totals.failed, status.totals.files);
-        let why = match admin.access.has_private_reads() {
-            true => format!("a pin has failed for {failed} of {files} files"),
-            false => format!("the pin {name:?} has failed for {failed} of {files} files{first}"),
-        };
+    for status in jobs::failed_pins(admin).into_iter().take(PINS_SHOWN) {
+        // Problems are public, so this names no path.
+        let why = format!("a pin has failed for {} of {} files", status.totals.failed, status.totals.files);
         let advice = "`forebay jobs` shows the failures. Remove their cause and pin the files again, or unpin them.";
         add_finding(findings, Severity::Warning, "pin-failed", why, advice);
     }
