@@ -16,6 +16,8 @@ data:
     admin_token_file = "/etc/forebay/secret/admin"
     # The admin port stays on the loopback. For the live page: kubectl port-forward forebay-0 9049
     monitor = "0.0.0.0:9050"
+    # What NFSv3 clients mount. They reclaim their locks after a restore only from a server of this name.
+    mount_names = "forebay.default.svc.cluster.local"
     cache = "/var/lib/forebay/cache"
     ram_cache = "2GiB"
     # The Service is a load balancer, which a node cannot detect outside an AWS target group.

@@ -15,6 +15,7 @@
   "recovery_key_file" "/etc/forebay/secret/recovery"
   "admin_token_file" "/etc/forebay/secret/admin"
   "monitor" "0.0.0.0:9050"
+  "mount_names" (printf "%s.%s.svc.cluster.local" .Release.Name .Release.Namespace)
   "cache" ($stores | default "/var/lib/forebay/cache")
   "rebalance" (ternary "off" "on" $isLocal)
 }}
