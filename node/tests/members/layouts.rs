@@ -7,18 +7,25 @@ use forebay_proto::{
     nfs3::{self, GetAttr, Read, ReadArgs, Status as Status3, Write, WriteArgs},
     nfs4::{
         Bitmap, Op, OpReply, Stateid, Status, access,
-        flex_files::{DataServer, DeviceError, DeviceId, IOMODE_READ, IOMODE_RW, LAYOUT_TYPE},
+        callback::CallbackOp,
+        flex_files::{DataServer, DeviceError, DeviceId, IOMODE_READ, IOMODE_RW, IoErrors, LAYOUT_TYPE},
         ops::{
             getdeviceinfo::{GetDeviceInfoArgs, GetDeviceInfoReply},
             layouterror::LayoutErrorArgs,
             layoutget::LayoutGetArgs,
+            layoutreturn::{LayoutReturnArgs, LayoutReturnFile, LayoutReturnWhat},
         },
     },
-    xdr::{List, Opaque},
+    xdr::{List, Opaque, Xdr as _},
 };
 
 use crate::{
-    common::{credential, nfs3_client::Client, ops, retry_status, run, run_retrying, status},
+    common::{
+        HANG_TIMEOUT, credential,
+        holder::{Holder, OnRecall},
+        nfs3_client::Client,
+        ops, retry_status, run, run_retrying, status,
+    },
     farm::Farm,
 };
 
@@ -185,6 +192,31 @@ async fn report(session: &Session, device: DeviceId, error: Status) {
     let errors = List::new(vec![DeviceError { device, status: error, operation: 25 }]).unwrap();
     let report = LayoutErrorArgs { offset: 0, length: 4096, stateid: Stateid::ANONYMOUS, errors };
     assert_eq!(status(session, ops::at_then("/tree/large", [Op::LayoutError(report)])).await, Status::Ok);
+}
+
+/// NFSv4.1 has no LAYOUTERROR, so a client reports errors when it returns a layout.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connection_error_in_a_layout_return_recalls_the_clients_layouts() {
+    let mut farm = Farm::new(1);
+    farm.start_with(0, &["--client-address=advertised".into()]);
+    farm.wait_for_ring();
+    std::fs::write(farm.home.path().join("tree/large"), vec![1; SIZE]).unwrap();
+    let options = SessionOptions { is_called: true, minor_version: 1, ..SessionOptions::new(farm.nfs(0), "a", 0, 0) };
+    let Holder { session, mut callbacks, .. } = Holder::connect(options, OnRecall::Return, None).await;
+    let device = stripe_owners(&session).await[0].device;
+    let errors = List::new(vec![DeviceError { device, status: Status::Nxio, operation: 0 }]).unwrap();
+    let (offset, length, stateid) = (0, 4096, Stateid::ANONYMOUS);
+    let mut body = List::<_, 1>::new(vec![IoErrors { offset, length, stateid, errors }]).unwrap().to_bytes().to_vec();
+    // An empty list of statistics follows.
+    body.extend([0; 4]);
+    let what = LayoutReturnWhat::File(LayoutReturnFile { offset, length, stateid, body: Opaque::new(body).unwrap() });
+    let args = LayoutReturnArgs { reclaim: false, layout_type: LAYOUT_TYPE, iomode: IOMODE_READ, what };
+    assert_eq!(status(&session, ops::at_then("/tree/large", [Op::LayoutReturn(args)])).await, Status::Ok);
+    let recall = tokio::time::timeout(HANG_TIMEOUT, callbacks.recv()).await.expect("no recall");
+    assert!(matches!(recall, Some(CallbackOp::LayoutRecall(_))), "{recall:?}");
+    farm.wait("the client is named", || farm.log(0).contains("client cannot read from a data server"));
+    let get = || layout("/tree/large", IOMODE_READ, LAYOUT_TYPE);
+    assert_eq!(retry_status(&session, get).await, Status::LayoutUnavailable);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

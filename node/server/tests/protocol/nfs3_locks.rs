@@ -168,6 +168,7 @@ async fn unreachable_host_loses_a_wanted_lock_and_cannot_write_until_it_locks_ag
     assert_eq!(other.lock(0..10, true).await, Granted);
     other.unlock(0..10).await;
     assert_eq!([holder.write().await, other.write().await], [nfs3::Status::Io, nfs3::Status::Ok]);
+    assert_eq!([holder.truncate().await, other.truncate().await], [nfs3::Status::Io, nfs3::Status::Ok]);
     for _ in 0..2 {
         assert_eq!(holder.lock(0..10, true).await, DeniedNoLocks, "a lost lock cannot be upgraded");
     }
