@@ -2,7 +2,7 @@
 //! the cluster has taken from them meanwhile.
 
 use forebay_node::client::{Session, SessionOptions};
-use forebay_proto::nfs4::{LockType, OpReply, Stateid, Status, ops::lock::LockReply};
+use forebay_proto::nfs4::{LockType, Stateid, Status};
 
 use crate::{
     common::{
@@ -13,6 +13,7 @@ use crate::{
     farm::{Farm, done},
     members::{
         delegations::{options, three_nodes},
+        restore::stateid,
         write_delegations::{create_delegated, name},
     },
 };
@@ -40,12 +41,8 @@ fn at_source(farm: &Farm, file: &str) -> String {
 async fn client_whose_record_has_ended_cannot_write_under_its_lock() {
     let farm = three_nodes();
     let lock = async |session: &Session| {
-        let opened = value!(done(session, ops::at_then("tree", [ops::open("o", "file0", ops::BOTH, 0)])).await, Open);
-        let locking = ops::at_then("tree/file0", [ops::lock(opened.stateid, "o", LockType::Write, 0, 7)]);
-        match done(session, locking).await.pop() {
-            Some(OpReply::Lock(LockReply::Ok(stateid))) => stateid,
-            other => panic!("{other:?}"),
-        }
+        let opened = stateid(&done(session, ops::at_then("tree", [ops::open("o", "file0", ops::BOTH, 0)])).await);
+        stateid(&done(session, ops::at_then("tree/file0", [ops::lock(opened, "o", LockType::Write, 0, 7)])).await)
     };
     let first = farm.client(0, "a").await;
     let (lost, ring) = (lock(&first).await, farm.members(1).unwrap().ring_epoch);
