@@ -8,6 +8,7 @@ use std::{io, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use forebay_telemetry::panics::permanent;
 use openraft::{
     BasicNode, OptionalSend, RaftNetworkFactory, RaftNetworkV2,
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
@@ -150,11 +151,16 @@ impl RaftNetworkFactory<Types> for NetworkFactory {
     }
 }
 
+/// openraft does not watch the tasks that call a peer, so a panic in one would silently end replication to it.
+const REPLICATION: &str = "Raft's replication";
+
 impl PeerClient {
     async fn call(&self, message: Rpc, option: &RPCOption) -> Result<RpcReply, RPCError<Types>> {
-        self.transport.call(&self.peer, message, option.hard_ttl()).await.map_err(|error| match error {
-            TransportError::NotSent(why) => RPCError::Unreachable(Unreachable::from_string(why)),
-            TransportError::Lost(why) => RPCError::Network(NetworkError::from_string(why)),
+        permanent(REPLICATION, self.transport.call(&self.peer, message, option.hard_ttl())).await.map_err(|error| {
+            match error {
+                TransportError::NotSent(why) => RPCError::Unreachable(Unreachable::from_string(why)),
+                TransportError::Lost(why) => RPCError::Network(NetworkError::from_string(why)),
+            }
         })
     }
 }
@@ -227,7 +233,7 @@ impl RaftNetworkV2<Types> for PeerClient {
         option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let (sender, chunks) = mpsc::channel(1);
-        let sending = self.transport.snapshot(&self.peer, vote, chunks, option.hard_ttl());
+        let sending = permanent(REPLICATION, self.transport.snapshot(&self.peer, vote, chunks, option.hard_ttl()));
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
             () = feed(snapshot.snapshot.chunks(), sender, self.stall_timeout) => {

@@ -10,6 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use forebay_telemetry::panics::permanent;
 use forebay_vfs::{Credentials, SourceError};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
@@ -64,7 +65,7 @@ impl CachedSource {
             queue.files.insert(file.key(), Waiting { file: file.clone(), user: user.clone(), bytes, written_at });
         }
         if !std::mem::replace(&mut queue.has_task, true) {
-            tokio::spawn(fetch_all(Arc::downgrade(self)));
+            tokio::spawn(permanent("the fetching of written files", fetch_all(Arc::downgrade(self))));
         }
     }
 

@@ -11,6 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use forebay_telemetry::panics::permanent;
 use parking_lot::Mutex;
 use tokio::{
     net::TcpStream,
@@ -60,7 +61,10 @@ impl LeaseRuntime {
             .build()?;
         let (this, last_run) = (Self(Arc::new(runtime.handle().clone())), Arc::new(Mutex::new(Instant::now())));
         for _ in 0..threads {
-            runtime.spawn(block_while_stuck(Arc::downgrade(&last_run), stuck_after));
+            runtime.spawn(permanent(
+                "the guard of the node lease",
+                block_while_stuck(Arc::downgrade(&last_run), stuck_after),
+            ));
         }
         let (handles, metrics, owner) = (Arc::downgrade(&this.0), runtime.metrics(), Owner(Some(runtime)));
         tokio::spawn(async move {

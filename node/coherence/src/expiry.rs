@@ -12,6 +12,7 @@ use forebay_cluster::{
     rpc::{self, Postcard, Rpc, Service},
 };
 use forebay_meta::state::{FileKey, NodeId};
+use forebay_telemetry::panics::permanent;
 use futures_util::future::join_all;
 
 use serde::{Deserialize, Serialize};
@@ -94,7 +95,8 @@ impl Coherence {
     fn repeat_expiry(self: &Arc<Self>, node: NodeId, export: &str, scopes: &[Expiry]) {
         let mut missed = self.missed_expiries.lock();
         if !missed.contains_key(&node) {
-            tokio::spawn(self.stop.clone().run_until_cancelled_owned(self.clone().send_missed(node)));
+            let sending = permanent("the delivery of missed expiries", self.clone().send_missed(node));
+            tokio::spawn(self.stop.clone().run_until_cancelled_owned(sending));
         }
         let pending = missed.entry(node).or_default().entry(export.to_owned()).or_default();
         pending.extend(scopes);

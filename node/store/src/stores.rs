@@ -11,6 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use forebay_telemetry::panics::permanent_thread;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -163,6 +164,7 @@ impl Stores {
                 tracing::error!(%error, "cannot recover the NVMe store; it is not used until restart");
             }
         };
+        let recover = || permanent_thread("the recovery of the NVMe store", recover);
         if let Err(source) = std::thread::Builder::new().name("cache-recovery".into()).spawn(recover) {
             let _ = failed.send(Err(OpenError::Io { path: "thread".into(), source }));
         }

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use forebay_telemetry::metrics::Count;
+use forebay_telemetry::{metrics::Count, panics::permanent};
 use metrics::counter;
 use parking_lot::Mutex;
 
@@ -200,11 +200,11 @@ impl Ledger {
         }
         if !std::mem::replace(&mut accounts.is_sweeping, true) {
             let ledger = self.clone();
-            tokio::spawn(async move {
+            tokio::spawn(permanent("the accounting of prefetches", async move {
                 while ledger.sweep(Instant::now()) {
                     tokio::time::sleep(SWEEP_INTERVAL).await;
                 }
-            });
+            }));
         }
         true
     }
