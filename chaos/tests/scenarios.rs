@@ -20,6 +20,11 @@ fn kill_home() -> Result<()> {
 }
 
 #[test]
+fn spot_drain() -> Result<()> {
+    check(&Plan { kernels: 1, ..short("spot-drain") })
+}
+
+#[test]
 fn spot_drain_with_tls() -> Result<()> {
     check(&Plan { kernels: 1, encrypted: true, ..short("spot-drain") })
 }
