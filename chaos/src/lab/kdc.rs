@@ -102,7 +102,7 @@ impl Kdc {
 /// child process is needed because a process reads `KRB5_CONFIG` only once. Tests locate the keytabs with [`keytab`].
 ///
 /// # Errors
-/// Fails if the realm cannot be created or a test fails.
+/// Fails if the realm cannot be created, a test fails, or none matches.
 pub fn run_ignored_tests(filter: &str, keytabs: &[(&str, &[&str])]) -> io::Result<()> {
     let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
     let kdc = Kdc::start(&|program| Command::new(program), address)?;
@@ -112,7 +112,17 @@ pub fn run_ignored_tests(filter: &str, keytabs: &[(&str, &[&str])]) -> io::Resul
     }
     let mut tests = Command::new(std::env::current_exe()?);
     tests.args(["--ignored", "--nocapture", filter]).env("KRB5_CONFIG", kdc.config()).env(KEYTABS, kdc.dir.path());
-    if tests.status()?.success() { Ok(()) } else { Err(io::Error::other("a test in the realm has failed")) }
+    let output = tests.stderr(Stdio::inherit()).output()?;
+    let report = String::from_utf8_lossy(&output.stdout);
+    println!("{report}");
+    if !output.status.success() {
+        return Err(io::Error::other("a test in the realm has failed"));
+    }
+    if report.contains("running 0 tests") {
+        Err(io::Error::other(format!("no test matches `{filter}`")))
+    } else {
+        Ok(())
+    }
 }
 
 const KEYTABS: &str = "FOREBAY_TEST_KEYTABS";

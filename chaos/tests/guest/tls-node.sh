@@ -37,5 +37,6 @@ same "no other connection ended by a fault" 1 "$(grep -c 'connection closed' /tm
 kill "$node"
 wait "$node"
 same "the node exits cleanly" 0 $?
+same "no task panicked" 0 "$(grep -c panicked /tmp/log)"
 trap - EXIT
 finish

@@ -35,7 +35,10 @@ def wait_for(what: str, is_done: Callable[[], bool]) -> None:
 
 
 class Daemon(contextlib.AbstractContextManager["Daemon"]):
-    """A process with a log. Leaving its context kills it, and after a failure prints the end of the log."""
+    """A process with a log. Leaving its context kills it, and after a failure prints the end of the log.
+
+    A panic in the log is a failure.
+    """
 
     def __init__(self, log: pathlib.Path, *command: object) -> None:
         self.log = log
@@ -56,6 +59,8 @@ class Daemon(contextlib.AbstractContextManager["Daemon"]):
         self.process.wait()
         if error:
             print(f"--- {self.log.name}\n{self.output()[-4000:]}", flush=True)
+        else:
+            assert "panicked" not in self.output(), self.output()
 
 
 def helm(place: pathlib.Path, values: Object, *arguments: str, status: int = 0) -> str:

@@ -137,7 +137,6 @@ class Pod:
         try:
             with Daemon(log, *self.runc, "run", "--bundle", self.bundle, self.id) as self.daemon:
                 yield
-            assert "panicked" not in self.daemon.output(), self.daemon.output()
         finally:
             run(*self.runc, "delete", "--force", self.id, status=None)
             run("ip", "link", "delete", link)

@@ -155,6 +155,8 @@ def dashboard_shows(place: pathlib.Path, forebay: pathlib.Path) -> str:
         assert not [alert for alert in raised if alert["state"] == "firing"], f"alerts of a cluster that is well: {raised}"
         for port in ports:
             check_conventions(fetch(f"http://127.0.0.1:{port}/metrics"))
+        for path in place.glob("*.log"):
+            assert "panicked" not in path.read_text(errors="replace"), path.read_text(errors="replace")
         return f"{len(expressions())} expressions"
     finally:
         for process in reversed(started):

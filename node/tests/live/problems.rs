@@ -10,6 +10,7 @@ use std::{
 };
 
 use forebay_chaos::lab::net::Net;
+use forebay_fixtures::process::Process;
 use forebay_node::client::{Session, SessionOptions};
 
 use crate::{
@@ -216,7 +217,8 @@ fn admin_port_without_a_token_is_a_problem_unless_it_is_on_loopback() {
     {
         let serve =
             ["serve", "--export", &export, "--admin", admin, "--monitor", &format!("{}:9050", net.server_address())];
-        let mut node = in_net(token, &serve).arg("--data-dir").arg(&data).spawn().unwrap();
+        let mut node =
+            Process::spawn(in_net(token, &serve).arg("--data-dir").arg(&data), &home.path().join("log")).unwrap();
         let metrics = (0..200).find_map(|_| {
             std::thread::sleep(Duration::from_millis(100));
             net.get(monitor, "/metrics").ok()
@@ -226,8 +228,7 @@ fn admin_port_without_a_token_is_a_problem_unless_it_is_on_loopback() {
         let (status, evict, hidden) = (run(&["status"]), run(&["clients", "evict", "7"]), net.get(monitor, "/status"));
         let views =
             [run(&["doctor", "--interval=0.5"]), net.get(admin.parse().unwrap(), "/v1/live").unwrap_or_default()];
-        node.kill().unwrap();
-        node.wait().unwrap();
+        node.kill();
         assert_eq!(
             (status.contains("admin-open"), metrics.unwrap().contains("admin-open")),
             (is_open, is_open),

@@ -20,14 +20,15 @@ chmod +x /run/modprobe
 echo /run/modprobe >/proc/sys/kernel/modprobe
 modprobe -d /run/kmod tls
 ip link set lo up
-/run/lab/peer --color never --test-threads 1 --include-ignored within_guest forged:: fetched_bytes_are_unchanged draining_node_completes_started
+/run/lab/peer --color never --nocapture --test-threads 1 --include-ignored within_guest forged:: fetched_bytes_are_unchanged draining_node_completes_started
 "#;
 
 #[test]
 fn peer_tests_pass_with_kernel_tls() {
     let guest = KernelClient::new(GUEST).file_server().memory_mb(1024).limit(Duration::from_secs(300));
     let outcome = guest.program("peer", &std::env::current_exe().unwrap()).run(&Net::create().unwrap()).unwrap();
-    assert!(outcome.status == 0 && outcome.output.contains("ok. 7 passed"), "{}", outcome.output);
+    println!("{}", outcome.output);
+    assert!(outcome.status == 0 && outcome.output.contains("ok. 7 passed"));
 }
 
 /// The number of connections handed to kernel TLS so far.

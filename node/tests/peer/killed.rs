@@ -20,10 +20,10 @@ use crate::common::{CLIENT, CLUSTER, Cluster, EPOCH, Node, Provider, SERVER, TIM
 const STALLED_CHUNK: u32 = 99;
 const DIRECTORY: &str = "FOREBAY_TEST_PEER_DIRECTORY";
 
-/// Not a test: the entry point of the child process.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs as a child process"]
 async fn child_that_serves_until_it_is_killed() {
-    let Some(directory) = std::env::var_os(DIRECTORY) else { return };
+    let directory = std::env::var_os(DIRECTORY).unwrap();
     let provider = Provider::new(|_, fetch| async move {
         if fetch.chunk == STALLED_CHUNK {
             std::future::pending::<()>().await;
@@ -60,7 +60,7 @@ impl Drop for Process {
 
 fn start(directory: &Path) -> (Process, SocketAddr) {
     let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "killed::child_that_serves_until_it_is_killed", "--nocapture"])
+        .args(["--exact", "killed::child_that_serves_until_it_is_killed", "--ignored", "--nocapture"])
         .env(DIRECTORY, directory)
         .stdout(Stdio::piped())
         .spawn()

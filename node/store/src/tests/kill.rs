@@ -19,10 +19,10 @@ fn length_of(index: u32) -> usize {
     (index as usize * 7919) % 300_000
 }
 
-/// Not a test by itself: the body of the child process that is killed.
 #[tokio::test]
+#[ignore = "runs as a child process"]
 async fn child_that_writes_until_it_is_killed() {
-    let Some(directory) = std::env::var_os(DIRECTORY) else { return };
+    let directory = std::env::var_os(DIRECTORY).unwrap();
     let cache = Cache::open(at(directory.as_ref(), 64 << 20)).unwrap();
     for index in 0.. {
         let bytes = content(u64::from(index), length_of(index));
@@ -46,7 +46,7 @@ async fn child_that_writes_until_it_is_killed() {
 fn write_and_kill(directory: &Path, wanted: u32) -> (u32, Option<u32>) {
     let _spawning = SPAWNING.lock();
     let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "tests::kill::child_that_writes_until_it_is_killed", "--nocapture"])
+        .args(["--exact", "tests::kill::child_that_writes_until_it_is_killed", "--ignored", "--nocapture"])
         .env(DIRECTORY, directory)
         .stdout(Stdio::piped())
         .spawn()
