@@ -20,14 +20,13 @@ pub struct Schedule {
     arrivals: Arrivals,
     interval_ns: f64,
     next_ns: f64,
-    state: u64,
+    random: fastrand::Rng,
 }
 
 impl Schedule {
     /// Creates a schedule with a mean rate of `per_second`.
     pub fn new(arrivals: Arrivals, per_second: f64, seed: u64) -> Self {
-        // A state of zero would stay zero.
-        Self { arrivals, interval_ns: 1e9 / per_second.max(1e-3), next_ns: 0.0, state: seed | 1 }
+        Self { arrivals, interval_ns: 1e9 / per_second.max(1e-3), next_ns: 0.0, random: fastrand::Rng::with_seed(seed) }
     }
 
     /// Returns the next due time.
@@ -39,18 +38,8 @@ impl Schedule {
     pub fn advance(&mut self) {
         self.next_ns += match self.arrivals {
             Arrivals::Constant => self.interval_ns,
-            Arrivals::Poisson => -self.unit().ln() * self.interval_ns,
+            Arrivals::Poisson => -(1.0 - self.random.f64()).ln() * self.interval_ns,
         };
-    }
-
-    /// Returns a random number in (0, 1].
-    fn unit(&mut self) -> f64 {
-        // xorshift64* is fast and good enough for intervals.
-        self.state ^= self.state >> 12;
-        self.state ^= self.state << 25;
-        self.state ^= self.state >> 27;
-        let random = self.state.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 11;
-        (random + 1) as f64 / (1_u64 << 53) as f64
     }
 }
 
