@@ -6,7 +6,6 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::Command,
     time::{Duration, Instant},
 };
 
@@ -14,6 +13,7 @@ use anyhow::{Context, Result, bail};
 use forebay_fixtures::link::Link;
 
 use crate::{
+    fio,
     load::{self, Plan},
     pattern::PAGE,
     process::{Scratch, resident_bytes},
@@ -236,7 +236,7 @@ impl Bench {
                 eprintln!("{from_source} bytes came from the source: the NVMe store did not have all data yet");
             }
             let rate = totals.bytes as f64 / totals.elapsed.as_secs_f64();
-            let fio = fio(&self.disk.path().join("fio"), self.sizes.stream)?;
+            let fio = fio::sequential(&self.disk.path().join("fio"), self.sizes.stream)?;
             ratios.push(rate / fio);
             last = (rate, fio);
         }
@@ -329,25 +329,4 @@ fn metrics(server: &Server) -> Result<ServerMetrics> {
 
 fn median_or_nan(values: Vec<f64>) -> f64 {
     median(values).unwrap_or(f64::NAN)
-}
-
-/// Returns fio's sequential direct-I/O read rate in bytes per second.
-fn fio(path: &Path, size: u64) -> Result<f64> {
-    let mut command = Command::new("fio");
-    command.args([
-        "--name=read",
-        "--rw=read",
-        "--bs=1M",
-        "--direct=1",
-        "--ioengine=psync",
-        "--output-format=json",
-        "--thread",
-    ]);
-    command
-        .args(["--numjobs=8", "--group_reporting", "--offset_increment=12%"])
-        .arg(format!("--filename={}", path.display()));
-    command.arg(format!("--filesize={size}")).arg(format!("--size={}", size / 8));
-    let output = command.output().context("running fio; apt-get install fio")?;
-    let report: serde_json::Value = serde_json::from_slice(&output.stdout).context("cannot parse fio's report")?;
-    report["jobs"][0]["read"]["bw_bytes"].as_f64().context("fio's report has no rate")
 }

@@ -5,7 +5,9 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use anyhow::Result;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
-use crate::{cached, compare, day, distance, figures, full, peer, report::Name, simulation, suites, workloads::Kind};
+use crate::{
+    cached, compare, day, distance, figures, full, peer, report::Name, simulation, store, suites, workloads::Kind,
+};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -115,6 +117,8 @@ pub enum Command {
     Figures(figures::Options),
     /// Read more than the NVMe stores hold, in several patterns or from a trace, beside simulated eviction policies.
     Full(full::Options),
+    /// Measure the NVMe store on one or more devices: its rates beside those of fio, and the time to open it.
+    Store(store::Options),
     /// Measure cold reads from a source that delivers 1, 4 and 40 MB/s, through one node and through three.
     SlowSource {
         /// Duration of each of the six runs.

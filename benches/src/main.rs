@@ -14,6 +14,7 @@ mod encrypted;
 mod engine;
 mod exports;
 mod figures;
+mod fio;
 mod full;
 mod handles;
 mod idle;
@@ -35,6 +36,7 @@ mod server_metrics;
 mod servers;
 mod simulation;
 mod slow_source;
+mod store;
 mod suites;
 mod summary;
 mod traffic;
@@ -70,6 +72,7 @@ fn main() -> Result<()> {
         Command::FarmDay(options) => day::run(&options),
         Command::Figures(options) => figures::run(&options),
         Command::Full(options) => full::run(&options),
+        Command::Store(options) => store::run(&options),
         Command::Handles { files } => handles::run(files),
         Command::Exports { count } => exports::run(count.into()),
         Command::Idle { clients } => idle::run(clients),
