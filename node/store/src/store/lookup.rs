@@ -19,6 +19,9 @@ use crate::{
     key::{ChunkKey, Fill, Placement, Present, Tier},
 };
 
+/// A part of a chunk of up to this size counts as a use of all of it. That is how a peer reports its use of a small file.
+const SMALL_CHUNK_MAX: usize = 256 << 10;
+
 type SharedRead = Arc<OnceCell<Option<(Bytes, Tier)>>>;
 
 /// The device reads in flight.
@@ -115,10 +118,15 @@ impl Store {
 
     /// Reads a range of a stored chunk without promoting it. `None` unless that is cheaper than reading all of it.
     pub(crate) async fn get_part(self: &Arc<Self>, key: ChunkKey, range: Range<usize>) -> Option<Bytes> {
-        let Lookup::OnDevice(medium, chunk) = self.look_up(&key, true) else { return None };
+        let Lookup::OnDevice(medium, chunk) = self.look_up(&key, false) else { return None };
         let length = chunk.length() as usize;
         if range.is_empty() || range.end > length || range.len() > length / 4 {
             return None;
+        }
+        if length <= SMALL_CHUNK_MAX {
+            self.touch(&mut self.core.lock(), &key);
+        } else {
+            self.record_part_read(&key);
         }
         let part = self.on_thread(move |_| medium.read_part(&key, &chunk, &range)).await?;
         self.core.lock().index.find(&key).is_some_and(|now| now.block == chunk.block).then_some(part)

@@ -58,3 +58,17 @@ async fn concurrent_reads_of_a_chunk_share_one_device_read() {
     assert!(first.is_some() && first == second && first == third);
     assert_eq!(device.read_blocks.load(Ordering::Relaxed), 257);
 }
+
+#[tokio::test]
+async fn small_reads_make_only_a_small_file_worth_a_second_copy() {
+    for (length, expected) in [(1 << 20, 0), (200_000, 1)] {
+        let cache = without_ram(&stored(length).await);
+        let worth_a_copy = || cache.scan(|chunk| chunk.copy_claim().is_some()).flatten().count();
+        for start in (0..8).map(|block| block * BLOCK) {
+            cache.get_part(&key(1, 0), start..start + BLOCK).await.unwrap();
+        }
+        assert_eq!(worth_a_copy(), expected, "{length} bytes");
+        cache.get(&key(1, 0)).await.unwrap();
+        assert_eq!(worth_a_copy(), 1, "{length} bytes, read whole");
+    }
+}
