@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use forebay_store::{Cache, CacheOptions, ChunkKey, Placement, StoreOptions};
+use forebay_store::{Cache, CacheOptions, ChunkKey, Placement, StoreOptions, Tier};
 use tokio::task::JoinSet;
 
 use crate::{fio, summary::median};
@@ -113,7 +113,7 @@ async fn read_rates(cache: &Arc<Cache>, options: &Options, fio_file: Option<&Pat
     Ok(())
 }
 
-/// Returns chunks per second.
+/// Returns chunks per second. Those that are in RAM do not count.
 async fn read_in_order(cache: &Arc<Cache>, chunks: u64, depth: usize) -> Result<f64> {
     let next = Arc::new(AtomicU64::new(0));
     let reader = |_| {
@@ -123,8 +123,8 @@ async fn read_in_order(cache: &Arc<Cache>, chunks: u64, depth: usize) -> Result<
             while let number = next.fetch_add(1, Relaxed)
                 && number < chunks
             {
-                cache.get(&key(number)).await.context("the store has lost a chunk")?;
-                count += 1;
+                let (_, tier) = cache.get(&key(number)).await.context("the store has lost a chunk")?;
+                count += u64::from(tier == Tier::Nvme);
             }
             Ok(count)
         }
@@ -141,7 +141,10 @@ async fn read_pages(cache: &Arc<Cache>, chunks: u64, depth: usize) -> Result<f64
             let mut count = 0;
             while Instant::now() < end {
                 let (key, start) = (key(random.u64(..chunks)), random.usize(..MIB as usize / PAGE) * PAGE);
-                count += u64::from(cache.get_part(&key, start..start + PAGE).await.is_some());
+                match cache.get_part(&key, start..start + PAGE).await {
+                    Some(_) => count += 1,
+                    None => ensure!(cache.peek(&key).is_some(), "the store cannot read part of a chunk"),
+                }
             }
             Ok(count)
         }
