@@ -119,22 +119,21 @@ impl Store {
         self.count_use(core, key, !core.has_wrapped)
     }
 
-    /// Records a read of a small part of a chunk. That protects it from eviction like any read, but does not count
-    /// towards a second copy, which would move hundreds of times the bytes that were read.
+    /// Records a read of a small part of a chunk. It dates from the previous epoch, so that a read of the whole chunk
+    /// that follows counts as a separate use.
     pub(super) fn record_part_read(&self, key: &ChunkKey) {
-        self.record_use(&mut self.core.lock(), key, |_, _| false);
+        let (mut core, epoch) = (self.core.lock(), self.ram.epochs.now().saturating_sub(1));
+        let before = core.index.change(key, |chunk| chunk.read_in_part(epoch.max(chunk.used)));
+        self.ram.epochs.advance(before.filter(|chunk| chunk.used < epoch).map_or(0, |chunk| chunk.footprint()));
     }
 
     /// A use that is not known to be `is_separate` from the last one counts only in a later epoch.
     fn count_use(&self, core: &mut Core, key: &ChunkKey, is_separate: bool) -> bool {
-        self.record_use(core, key, |used, now| is_separate || used != now)
-    }
-
-    /// `counts` gets the epochs of the last use and of this one.
-    fn record_use(&self, core: &mut Core, key: &ChunkKey, counts: impl Fn(u32, u32) -> bool) -> bool {
         let now = self.ram.epochs.now();
         let before = core.index.change(key, |chunk| match chunk.read(now) {
-            read if !counts(chunk.used, now) => read.with_count(chunk.uses(now).max(1)).offered(chunk.is_offered()),
+            read if !is_separate && chunk.used == now => {
+                read.with_count(chunk.uses(now).max(1)).offered(chunk.is_offered())
+            }
             read => read,
         });
         before.inspect(|chunk| self.ram.epochs.advance(if chunk.used == now { 0 } else { chunk.footprint() })).is_some()

@@ -91,6 +91,13 @@ impl Chunk {
         Self { used: epoch, length_and_flags: flags, ..self }.with_count(count)
     }
 
+    /// This entry after a read of a small part in `epoch`. That protects it and keeps its second copy like any read, but
+    /// earns it none, because a copy would move hundreds of times the bytes that were read.
+    pub(super) fn read_in_part(self, epoch: u32) -> Self {
+        let count = self.uses(epoch).max(self.uses(self.used).clamp(1, 2));
+        self.read(epoch).with_count(count).offered(self.is_offered() && epoch / HALF_LIFE == self.used / HALF_LIFE)
+    }
+
     pub(super) fn with_count(self, count: u32) -> Self {
         let flags = self.length_and_flags & !(COUNT_MAX << COUNT_SHIFT);
         Self { length_and_flags: flags | count.min(COUNT_MAX) << COUNT_SHIFT, ..self }
@@ -478,4 +485,20 @@ impl Index {
 
 fn file_of(words: [u32; 4]) -> u128 {
     words.iter().rev().fold(0, |file, word| file << 32 | u128::from(*word))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_reads_protect_a_chunk_and_keep_and_renew_a_copy_that_it_has_earned() {
+        let once = Chunk::new(0, 0, 1 << 20, false, 0).stored(0, Uses::One);
+        let twice = once.read(1).offered(true);
+        for epoch in [2, HALF_LIFE, 10 * HALF_LIFE] {
+            let [once, twice] = [once, twice].map(|chunk| chunk.read_in_part(epoch).read_in_part(epoch));
+            assert!(once.hit() && once.used == epoch && !once.was_reread(), "epoch {epoch}");
+            assert!(twice.was_reread() && twice.is_offered() == (epoch < HALF_LIFE), "epoch {epoch}");
+        }
+    }
 }
