@@ -14,10 +14,9 @@ use bytes::Bytes;
 use forebay_store::{Cache, CacheOptions, ChunkKey, Placement, StoreOptions, Tier};
 use tokio::task::JoinSet;
 
-use crate::{fio, summary::median};
+use crate::{fio, pattern::PAGE, process::Scratch, summary::median};
 
 const MIB: u64 = 1 << 20;
-const PAGE: usize = 4096;
 const ROUNDS: usize = 5;
 /// Too little for a measurable share of the reads to hit it.
 const RAM: u64 = 16 * MIB;
@@ -46,7 +45,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let share = (options.mib * MIB + options.small_chunks * PAGE as u64) * 3 / 2 / options.devices.len() as u64;
     for path in &options.devices {
         if path.is_dir() {
-            let directory = tempfile::tempdir_in(path)?;
+            let directory = Scratch::new(path)?;
             stores.push(StoreOptions { bytes: Some(share + 256 * MIB), ..StoreOptions::at(directory.path()) });
             directories.push(directory);
         } else {
