@@ -254,6 +254,7 @@ impl CachedFile {
         }
     }
 
+    #[inline]
     pub fn id(&self) -> ObjectId {
         let handle = SourceHandle::new(&self.handle).expect("the bytes came from a valid handle");
         ObjectId { fsid: self.fsid, handle }

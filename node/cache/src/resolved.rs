@@ -160,6 +160,13 @@ impl ResolvedPage {
         files.filter_map(|(index, object)| Some((index, object.as_ref().ok()?)))
     }
 
+    /// Brings the objects' filehandles into the processor's cache. Here the misses overlap, which they cannot do in a loop
+    /// that takes locks.
+    pub(crate) fn load_handles(&self) {
+        let bytes = self.files().filter_map(|(_, file)| file.handle_bytes().first());
+        std::hint::black_box(bytes.fold(0, |all, byte| all | byte));
+    }
+
     pub fn entries(&self) -> impl Iterator<Item = ResolvedEntry<'_>> {
         (0..self.objects.len()).map(|at| {
             let (index, page) = (self.from + at, &self.page);

@@ -20,6 +20,7 @@ pub struct SourceHandle {
 
 impl SourceHandle {
     /// `None` if `bytes` is longer than [`SOURCE_HANDLE_MAX`].
+    #[inline]
     pub fn new(bytes: &[u8]) -> Option<Self> {
         let mut handle = Self { len: u8::try_from(bytes.len()).ok()?, bytes: [0; SOURCE_HANDLE_MAX] };
         handle.bytes.get_mut(..bytes.len())?.copy_from_slice(bytes);
@@ -27,6 +28,7 @@ impl SourceHandle {
     }
 
     /// The bytes as the source gave them.
+    #[inline]
     pub fn as_bytes(&self) -> &[u8] {
         &self.bytes[..usize::from(self.len)]
     }

@@ -72,11 +72,13 @@ impl Bitmap {
     }
 
     /// Whether `number` is set.
+    #[inline]
     pub fn has_number(&self, number: u32) -> bool {
         self.words.get(number as usize / 32).is_some_and(|word| word & (1 << (number % 32)) != 0)
     }
 
     /// Whether `attr` is set.
+    #[inline]
     pub fn has(&self, attr: Attr) -> bool {
         self.has_number(attr as u32)
     }
@@ -94,6 +96,7 @@ impl Bitmap {
     }
 
     /// Returns the number of words in the encoding, excluding the length.
+    #[inline]
     pub fn encoded_words(&self) -> usize {
         if self.overflow {
             return BITMAP_WORDS + 1;
@@ -102,11 +105,13 @@ impl Bitmap {
     }
 
     /// Clears `attr`.
+    #[inline]
     pub fn remove(&mut self, attr: Attr) {
         self.words[attr as usize / 32] &= !(1 << (attr as u32 % 32));
     }
 
     /// Bits in both.
+    #[inline]
     pub fn intersection(&self, other: &Self) -> Self {
         let mut words = self.words;
         words.iter_mut().zip(other.words).for_each(|(word, other)| *word &= other);
@@ -141,7 +146,9 @@ impl Xdr for Bitmap {
         let used = self.encoded_words();
         writer.u32(used as u32);
         // If bits were set beyond the stored words, one extra non-zero word represents them.
-        self.words.iter().chain([&1]).take(used).for_each(|word| writer.u32(*word));
+        for index in 0..used {
+            writer.u32(self.words.get(index).copied().unwrap_or(1));
+        }
     }
     fn decode(reader: &mut Reader) -> Result<Self, XdrError> {
         let mut bitmap = Self::EMPTY;
@@ -176,6 +183,7 @@ pub enum Principal {
 }
 
 /// Formats `number` in decimal, using `buffer` as the buffer.
+#[inline]
 pub fn digits(number: u32, buffer: &mut [u8; 10]) -> &[u8] {
     let (mut rest, mut start) = (number, buffer.len());
     loop {

@@ -164,6 +164,12 @@ impl Writer {
         self.pad(length);
     }
 
+    /// Inserts encoded items before the last `tail` bytes, without copying them. Those bytes must not be of a payload.
+    pub fn insert_before(&mut self, tail: usize, items: Bytes) {
+        self.payload_bytes += items.len();
+        self.payloads.push((self.buffer.len().saturating_sub(tail), items));
+    }
+
     /// Sets the length of the empty opaque that was written last. The sender must append the data and padding.
     pub fn announce(&mut self, length: usize) {
         if let Some(last) = self.buffer.last_chunk_mut() {

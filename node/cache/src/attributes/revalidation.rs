@@ -50,19 +50,23 @@ impl AttributeCache {
     /// Adjusts attributes for clients, which validate their caches by the change attribute. If that is a timestamp, a
     /// further mutation could leave it unchanged. A tentative version therefore gets an offset, so that it differs from
     /// the value returned later.
+    #[inline]
     pub(crate) fn client_attributes(&self, state: &FileState, attributes: FileAttributes) -> FileAttributes {
+        FileAttributes { change: self.client_change(state, attributes.change), ..attributes }
+    }
+
+    /// The change attribute of [`AttributeCache::client_attributes`].
+    #[inline]
+    pub(crate) fn client_change(&self, state: &FileState, change: u64) -> u64 {
         /// Half of the shortest clock tick, so that the values of different ticks never collide.
         const CHANGE_OFFSETS: u64 = 500_000;
         if state.may_hide_change() {
-            return FileAttributes { change: state.disguise(attributes.change), ..attributes };
+            return state.disguise(change);
         }
         if !self.context.is_nfs3 || state.version.is_stable() {
-            return attributes;
+            return change;
         }
-        FileAttributes {
-            change: attributes.change.wrapping_add(1 + state.version_id() % (CHANGE_OFFSETS - 1)),
-            ..attributes
-        }
+        change.wrapping_add(1 + state.version_id() % (CHANGE_OFFSETS - 1))
     }
 
     pub(crate) async fn attributes(

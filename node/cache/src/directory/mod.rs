@@ -180,6 +180,7 @@ impl DirectoryCache {
             has_vanished = fresh.is_none();
             // The name of a vanished entry may lead to another object by now, so only the source can list the page.
             let Some(fresh) = fresh else { continue };
+            resolved.load_handles();
             let mut invalid = invalid.indices.into_iter().peekable();
             for entry in resolved.entries() {
                 let (index, next) = (entry.index, entry.cookie);
@@ -503,12 +504,18 @@ impl DirectoryCache {
             }
             EntryValidity::Validated => None,
         };
-        let attributes = attributes.ok_or(SourceError::Unavailable);
-        let file = attributes.map(|attributes| EntryObject::Told {
-            id: file.id(),
-            attributes: self.attributes.client_attributes(&state, attributes.clone()),
-        });
-        DirectoryEntry { cookie, name, fileid, kind, file: Some(file) }
+        let Some(attributes) = attributes else {
+            return DirectoryEntry { cookie, name, fileid, kind, file: Some(Err(SourceError::Unavailable)) };
+        };
+        let change = self.attributes.client_change(&state, attributes.change);
+        // One expression, because each move of these values is a call of `memcpy`.
+        DirectoryEntry {
+            cookie,
+            name,
+            fileid,
+            kind,
+            file: Some(Ok(EntryObject::Told { id: file.id(), attributes: FileAttributes { change, ..*attributes } })),
+        }
     }
 }
 

@@ -3,11 +3,11 @@
 //!
 //! Invariant: the output equals that of the general encoder in [`super::attributes`].
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 use forebay_proto::{
     limits::FILEHANDLE_MAX,
     nfs4::{
-        Attr, Bitmap, Fattr, Status,
+        Attr, Attributes, Bitmap, Fattr, Status,
         attr::{KNOWS_REMOVED, digits},
     },
     xdr::Opaque,
@@ -31,8 +31,8 @@ const COMMON_ATTRS: Bitmap = Bitmap::LINUX_DEFAULT.union_const(Bitmap::of(&[
 /// Maximum size of the encoded values, including the longest filehandle.
 const VALUES_BYTES: usize = 192 + FILEHANDLE_MAX;
 
-/// Size of the buffer that about 200 entries of a listing share.
-const BUFFER_BYTES: usize = 32 << 10;
+/// An [`Fattr`] whose values are borrowed from their encoder.
+pub(crate) type FattrRef<'a> = (Bitmap, &'a [u8]);
 
 /// Whether the fast encoder supports all attributes in `mask`.
 pub fn supports(mask: &Bitmap) -> bool {
@@ -47,8 +47,8 @@ pub fn of_file(
     mask: &Bitmap,
 ) -> Result<Fattr, Status> {
     let mut scratch = [0_u8; VALUES_BYTES];
-    let (mask, bytes) = encode(&mut scratch, namespace, &Values::of_file(namespace, file, attrs, mask)?, mask);
-    fattr(mask, Bytes::copy_from_slice(bytes))
+    let (mask, values) = encode(&mut scratch, namespace, &Values::of_file(namespace, file, attrs, mask)?, mask);
+    Ok(Fattr { mask, values: Opaque::new(Bytes::copy_from_slice(values)).ok_or(Status::ServerFault)? })
 }
 
 /// Encodes the same attributes for many objects, with the fast encoder if the mask allows.
@@ -59,7 +59,9 @@ pub struct AttrEncoder<'a> {
     is_fast: bool,
     space: Option<SpaceAttributes>,
     lease_seconds: u32,
-    buffer: BytesMut,
+    /// The last result of the fast encoder, and of the general one.
+    fast: [u8; VALUES_BYTES],
+    general: Fattr,
     /// The last entry's file system, and whether all its handles are in the table.
     file_system: Option<(u32, bool)>,
 }
@@ -73,43 +75,40 @@ impl<'a> AttrEncoder<'a> {
             is_fast: supports(&mask),
             space,
             lease_seconds,
-            buffer: BytesMut::new(),
+            fast: [0; VALUES_BYTES],
+            general: Fattr::default(),
             file_system: None,
         }
     }
 
     /// As [`attributes::of_file`].
-    pub fn of_file(&mut self, file: &ExportObject, attrs: &FileAttributes) -> Result<Fattr, Status> {
+    pub fn of_file(&mut self, file: &ExportObject, attrs: &FileAttributes) -> Result<FattrRef<'_>, Status> {
         if self.is_fast {
-            return self.put(&Values::of_file(self.namespace, file, attrs, &self.mask)?);
+            let values = Values::of_file(self.namespace, file, attrs, &self.mask)?;
+            return Ok(encode(&mut self.fast, self.namespace, &values, &self.mask));
         }
         let full = attributes::of_file(self.namespace, file, (attrs, self.space), &self.mask, self.lease_seconds)?;
-        Ok(full.to_fattr(&self.mask))
+        Ok(self.encode_general(&full))
     }
 
     /// As [`attributes::of_entry`].
-    pub fn of_entry(&mut self, fsid: u32, id: &ObjectId, attrs: &FileAttributes) -> Result<Fattr, Status> {
+    pub fn of_entry(&mut self, fsid: u32, id: &ObjectId, attrs: &FileAttributes) -> Result<FattrRef<'_>, Status> {
         if self.is_fast {
             self.file_system.take_if(|(last, _)| *last != fsid);
             let on = *self.file_system.get_or_insert_with(|| (fsid, self.namespace.tables_all_handles(fsid)));
             let handle = self.mask.has(Attr::FileHandle).then(|| self.namespace.wire_handle_on(on, &id.handle));
             let (handle, links, mounted_on) = (handle.transpose()?, attrs.links, attrs.mounted_on_fileid);
-            return self.put(&Values { fsid, attrs, handle, links, mounted_on });
+            let values = Values { fsid, attrs, handle, links, mounted_on };
+            return Ok(encode(&mut self.fast, self.namespace, &values, &self.mask));
         }
         let full =
             attributes::of_entry(self.namespace, (fsid, id), (attrs, self.space), &self.mask, self.lease_seconds)?;
-        Ok(full.to_fattr(&self.mask))
+        Ok(self.encode_general(&full))
     }
 
-    fn put(&mut self, values: &Values<'_>) -> Result<Fattr, Status> {
-        if self.buffer.capacity() < VALUES_BYTES {
-            self.buffer = BytesMut::with_capacity(BUFFER_BYTES);
-        }
-        // Encode on the stack, because appending word by word to a growable buffer is slow.
-        let mut scratch = [0; VALUES_BYTES];
-        let (mask, bytes) = encode(&mut scratch, self.namespace, values, &self.mask);
-        self.buffer.extend_from_slice(bytes);
-        fattr(mask, self.buffer.split().freeze())
+    fn encode_general(&mut self, attrs: &Attributes) -> FattrRef<'_> {
+        self.general = attrs.to_fattr(&self.mask);
+        (self.general.mask, &self.general.values[..])
     }
 }
 
@@ -137,18 +136,14 @@ impl<'a> Values<'a> {
     }
 }
 
-fn fattr(mask: Bitmap, values: Bytes) -> Result<Fattr, Status> {
-    Ok(Fattr { mask, values: Opaque::new(values).ok_or(Status::ServerFault)? })
-}
-
-/// Encodes the available attributes of `mask` in numerical order into the zeroed buffer. Returns their mask and bytes.
+/// Encodes the available attributes of `mask` in numerical order.
 fn encode<'a>(
-    zeros: &'a mut [u8; VALUES_BYTES],
+    buffer: &'a mut [u8; VALUES_BYTES],
     namespace: &Namespace,
     values: &Values<'_>,
     mask: &Bitmap,
-) -> (Bitmap, &'a [u8]) {
-    let to = &mut &mut zeros[..];
+) -> FattrRef<'a> {
+    let to = &mut &mut buffer[..];
     let Values { fsid, attrs, handle, links, mounted_on } = values;
     let mut mask = mask.intersection(&COMMON_ATTRS);
     if attrs.created.is_none() {
@@ -213,13 +208,15 @@ fn encode<'a>(
         to.put_u64(*mounted_on);
     }
     let length = VALUES_BYTES - to.len();
-    (mask, &zeros[..length])
+    (mask, &buffer[..length])
 }
 
 #[inline]
 fn put_opaque(to: &mut &mut [u8], bytes: &[u8]) {
     to.put_u32(bytes.len() as u32);
     to.put_slice(bytes);
+    // A whole word of padding is quicker to write. The buffer has room for it.
+    to[..4].fill(0);
     *to = &mut std::mem::take(to)[bytes.len().wrapping_neg() & 3..];
 }
 
@@ -273,7 +270,8 @@ mod tests {
             assert!(encoder.is_fast);
             let expected = of_entry(&namespace, (fsid, &id), (&attrs, None), &mask, 90).unwrap().to_fattr(&mask);
             for _ in 0..2 {
-                assert_eq!(encoder.of_entry(fsid, &id, &attrs).unwrap(), expected);
+                encoder.fast.fill(0xff);
+                assert_eq!(encoder.of_entry(fsid, &id, &attrs).unwrap(), (expected.mask, &expected.values[..]));
             }
         }
         assert!(!supports(&Bitmap::of(&[Attr::Size, Attr::LeaseTime])), "not supported by the fast encoder");

@@ -49,6 +49,7 @@ impl WireHandle {
     }
 
     /// Appends `parts`. Returns `None` if they do not fit.
+    #[inline(always)]
     fn put(&mut self, parts: &[&[u8]]) -> Option<()> {
         for part in parts {
             let end = self.length + part.len();
@@ -88,12 +89,14 @@ impl HandleCodec {
     }
 
     /// Encodes a [`Parsed::Inline`] without copying the source's handle. A listing has thousands of them.
+    #[inline]
     pub fn inline(&self, fsid: u32, handle: &SourceHandle) -> Option<WireHandle> {
         let mut wire = WireHandle { length: 0, bytes: [0; WIRE_MAX] };
         wire.put(&[&[VERSION, KIND_INLINE], &fsid.to_be_bytes(), handle.as_bytes()])?;
         self.sign(wire)
     }
 
+    #[inline]
     fn sign(&self, mut wire: WireHandle) -> Option<WireHandle> {
         let mac = self.hasher.hash(wire.as_bytes());
         wire.put(&[&mac.to_be_bytes()])?;

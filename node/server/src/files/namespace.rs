@@ -288,6 +288,7 @@ impl Namespace {
     }
 
     /// Like [`Namespace::wire_handle`], with the result of [`Namespace::tables_all_handles`].
+    #[inline]
     pub(super) fn wire_handle_on(
         &self,
         (fsid, tables_all): (u32, bool),

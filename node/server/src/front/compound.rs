@@ -33,7 +33,7 @@ use crate::{
     files::Caller,
     load::ResultCharge,
     nfs3,
-    ops::{Context, OutOfLine},
+    ops::{Context, OutOfLine, readdir},
     server::Server,
     state::clients::ClientShared,
 };
@@ -205,7 +205,7 @@ async fn compound(server: &Arc<Server>, relay: &Relay, received: ReceivedCall) -
     let is_identity_valid = matches_tls_identity(server, &caller, reader.rest_slice());
     let shape = CallShape { length, operations: header.operations };
     let mut cx = Context::new(server, &caller, header.minor_version);
-    cx.callbacks = relay.callbacks();
+    (cx.callbacks, cx.is_encoding) = (relay.callbacks(), true);
     cx.admission = Some(Admission::new(&relay.load, length));
     if let Some(delay) = cx.throttle_delay() {
         Box::pin(tokio::time::sleep(delay)).await;
@@ -374,9 +374,10 @@ impl Execution<'_> {
         status == Status::Ok
     }
 
-    /// Attaches the out-of-line data to the last result. The read was sized to fit the reply.
+    /// Attaches the out-of-line data to the last result. It was sized to fit the reply.
     fn attach_payload(&mut self, payload: OutOfLine) {
         match payload {
+            OutOfLine::Entries(entries) => self.reply.writer.insert_before(readdir::TRAILER_BYTES, entries),
             OutOfLine::Pieces(pieces) => {
                 self.count_read(pieces.iter().map(|piece| piece.len() as u64).sum());
                 self.reply.writer.fill(pieces);

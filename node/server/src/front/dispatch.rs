@@ -99,6 +99,7 @@ async fn run_op(cx: &mut Context<'_>, op: Op) -> OpReply {
         Op::PutPubFh(()) => OpReply::PutPubFh(ops::putfh::root(cx).await),
         Op::PutRootFh(()) => OpReply::PutRootFh(ops::putfh::root(cx).await),
         Op::Read(args) => OpReply::Read(ops::read::run_out_of_line(cx, &args).await),
+        Op::ReadDir(args) if cx.is_encoding => OpReply::ReadDir(ops::readdir::run_out_of_line(cx, &args).await),
         Op::ReadDir(args) => OpReply::ReadDir(ops::readdir::run(cx, &args).await),
         Op::ReadLink(()) => OpReply::ReadLink(ops::readlink::run(cx).await),
         Op::Remove(args) => OpReply::Remove(ops::remove::run(cx, &args).await),

@@ -39,11 +39,13 @@ pub struct WithoutSession {
     pub may_repeat: bool,
 }
 
-/// READ data that is carried outside the result, to avoid a copy.
+/// Data that is carried outside the result, to avoid a copy.
 #[derive(Debug)]
 pub(crate) enum OutOfLine {
     Pieces(Vec<Bytes>),
     Piped(Piped),
+    /// The encoded entries of a READDIR.
+    Entries(Bytes),
 }
 
 /// The state of a COMPOUND between two operations.
@@ -73,6 +75,8 @@ pub struct Context<'a> {
     pub(crate) may_pipe: bool,
     /// The out-of-line data of the latest result.
     pub(crate) out_of_line: Option<OutOfLine>,
+    /// The caller encodes the results, so it can take [`OutOfLine::Entries`].
+    pub(crate) is_encoding: bool,
     /// The current object's rights and attributes, reused while only ACCESS, GETATTR and GETFH follow.
     pub(crate) cached_access: Option<Box<AccessAndAttributes>>,
     /// The file whose delegation this COMPOUND has returned, and the change attribute of the grant.
@@ -106,6 +110,7 @@ impl<'a> Context<'a> {
             is_too_weak: false,
             may_pipe: false,
             out_of_line: None,
+            is_encoding: false,
             cached_access: None,
             returned_delegation: std::sync::OnceLock::new(),
             term: server.mutations.lease.term(),

@@ -6,19 +6,21 @@ use bytes::Bytes;
 use forebay_proto::{
     limits::RECORD_MAX,
     nfs4::{
-        Attr, Attributes, Bitmap, Component, Fattr, Status, Verifier,
-        ops::readdir::{Entry, ReadDirArgs, ReadDirOk},
+        Attr, Attributes, Bitmap, Component, Status, Verifier,
+        ops::readdir::{ReadDirArgs, ReadDirOk},
     },
+    xdr::{Reader, Writer, Xdr},
 };
 use forebay_vfs::{
     DirectoryEntry, EntryObject, FileAttributes, SourceError, SourceFsid, SourceHandle,
     volume::{ListLimits, Object},
 };
 
-use super::{Context, delegations, recalls, write_delegation};
+use super::{Context, OutOfLine, delegations, recalls, write_delegation};
 use crate::{
     files::{
-        Export, ExportObject, Namespace, Node, attributes, fast_attributes,
+        Export, ExportObject, Namespace, Node, attributes,
+        fast_attributes::{AttrEncoder, FattrRef},
         key::StateKey,
         tree::{Child, PseudoDirectory},
     },
@@ -29,14 +31,15 @@ use crate::{
 /// never send another value.
 const VERIFIER: Verifier = [0; 8];
 
-/// Bytes of a reply around its entries: verifier, end of list, eof.
-const REPLY_OVERHEAD: usize = 16;
+/// Bytes of a reply after its entries: end of list, eof.
+pub(crate) const TRAILER_BYTES: usize = 8;
+const REPLY_OVERHEAD: usize = VERIFIER.len() + TRAILER_BYTES;
 
 /// Maximum number of entries per reply, which bounds the duration of a call.
 const ENTRIES_MAX: usize = 8192;
 
-/// A listing with more entries is likely to fill its reply, so the memory for that is reserved at once.
-const ENTRIES_FEW: usize = 32;
+/// A longer listing is likely to fill its reply, so the memory for that is reserved at once.
+const SHORT_LISTING_BYTES: usize = 8 << 10;
 
 /// The usual size of an entry with attributes.
 const ENTRY_BYTES: usize = 200;
@@ -44,6 +47,21 @@ const ENTRY_BYTES: usize = 200;
 const UNKNOWN_MAX: usize = 256;
 
 pub async fn run(cx: &Context<'_>, args: &ReadDirArgs) -> Result<ReadDirOk, Status> {
+    let (entries, eof) = list(cx, args).await?;
+    let encoded = [&VERIFIER[..], &entries, &[0; TRAILER_BYTES]].concat();
+    let decoded = ReadDirOk::decode(&mut Reader::new(encoded.into())).map_err(|_| Status::ServerFault)?;
+    Ok(ReadDirOk { eof, ..decoded })
+}
+
+/// As [`run`], but leaves the encoded entries in the context.
+pub(crate) async fn run_out_of_line(cx: &mut Context<'_>, args: &ReadDirArgs) -> Result<ReadDirOk, Status> {
+    let (entries, eof) = list(cx, args).await?;
+    cx.out_of_line = (!entries.is_empty()).then_some(OutOfLine::Entries(entries));
+    Ok(ReadDirOk { verifier: VERIFIER, entries: Vec::new(), eof })
+}
+
+/// Returns the encoded entries, and whether they reach the end of the directory.
+async fn list(cx: &Context<'_>, args: &ReadDirArgs) -> Result<(Bytes, bool), Status> {
     if matches!(args.cookie, 1 | 2) {
         return Err(Status::BadCookie);
     }
@@ -59,7 +77,8 @@ pub async fn run(cx: &Context<'_>, args: &ReadDirArgs) -> Result<ReadDirOk, Stat
         cx,
         mask: args.attributes.intersection(&attributes::readable(cx.minor_version)),
         space_left: space_left.checked_sub(REPLY_OVERHEAD).ok_or(Status::TooSmall)?,
-        entries: Vec::new(),
+        entries: Writer::new(),
+        last_cookie: args.cookie,
         failed: None,
         has_pending_handle: false,
     };
@@ -76,14 +95,17 @@ pub async fn run(cx: &Context<'_>, args: &ReadDirArgs) -> Result<ReadDirOk, Stat
     if listing.entries.is_empty() && !end {
         return Err(Status::TooSmall);
     }
-    Ok(ReadDirOk { verifier: VERIFIER, entries: listing.entries, eof: end })
+    let entries = listing.entries.finish().to_bytes();
+    // The memory budget counts a reply by its length, so it must not keep a much larger buffer.
+    Ok((if listing.space_left > entries.len() / 8 { Bytes::copy_from_slice(&entries) } else { entries }, end))
 }
 
 struct Listing<'a, 'b> {
     cx: &'a Context<'b>,
     mask: Bitmap,
     space_left: usize,
-    entries: Vec<Entry>,
+    entries: Writer,
+    last_cookie: u64,
     failed: Option<Status>,
     /// An entry has a handle that is not in the metadata store yet.
     has_pending_handle: bool,
@@ -91,18 +113,27 @@ struct Listing<'a, 'b> {
 
 impl Listing<'_, '_> {
     /// Adds an entry; `Break` if it does not fit.
-    fn push(&mut self, cookie: u64, name: Bytes, attributes: Fattr) -> ControlFlow<()> {
+    fn push(&mut self, cookie: u64, name: Bytes, (mask, values): FattrRef<'_>) -> ControlFlow<()> {
         let Some(name) = Component::new(name) else { return ControlFlow::Continue(()) };
         // Following flag, cookie, name, bitmap, values: each padded to four bytes.
-        let bitmap = 4 + attributes.mask.encoded_words() * 4;
-        let size = 4 + 8 + 4 + name.len().next_multiple_of(4) + bitmap + 4 + attributes.values.len();
+        let bitmap = 4 + mask.encoded_words() * 4;
+        let size = 4 + 8 + 4 + name.len().next_multiple_of(4) + bitmap + 4 + values.len();
         let Some(remaining) = self.space_left.checked_sub(size) else { return ControlFlow::Break(()) };
-        self.space_left = remaining;
-        if self.entries.len() == ENTRIES_FEW {
-            self.entries.reserve((remaining / size + ENTRIES_FEW).min(ENTRIES_MAX));
+        if self.entries.len() > SHORT_LISTING_BYTES {
+            self.entries.reserve(self.space_left);
         }
-        self.entries.push(Entry { cookie, name, attributes });
+        (self.space_left, self.last_cookie) = (remaining, cookie);
+        self.entries.u32(true.into());
+        self.entries.u64(cookie);
+        self.entries.opaque(&name);
+        mask.encode(&mut self.entries);
+        self.entries.opaque(values);
         ControlFlow::Continue(())
+    }
+
+    fn push_attributes(&mut self, cookie: u64, name: Bytes, attrs: &Attributes) -> ControlFlow<()> {
+        let encoded = attrs.to_fattr(&self.mask);
+        self.push(cookie, name, (encoded.mask, &encoded.values))
     }
 
     /// Records whether the reply must wait for the registration of an entry's handle.
@@ -132,6 +163,7 @@ impl Listing<'_, '_> {
                 Child::Export(export) => self.export(export, directory).await,
             };
             let attrs = attrs.map(|attrs| attrs.to_fattr(&self.mask));
+            let attrs = attrs.as_ref().map(|attrs| (attrs.mask, &attrs.values[..])).map_err(|status| *status);
             if self.push_result(entry.cookie, entry.name.clone(), attrs).is_break() {
                 return false;
             }
@@ -166,7 +198,7 @@ impl Listing<'_, '_> {
             server.lease_seconds(),
         );
         (attrs.fileid, attrs.mounted_on_fileid) = (Some(fileid.max(1)), Some(fileid.max(1)));
-        self.push(cookie, name, attrs.to_fattr(&self.mask))
+        self.push_attributes(cookie, name, &attrs)
     }
 
     /// Returns the attributes of an export's root in a pseudo directory. If its source is unreachable they are those of
@@ -209,7 +241,8 @@ impl Listing<'_, '_> {
         let is_mount_point = |name: &[u8]| {
             overlay.as_ref().and_then(|it| it.child(name)).is_some_and(|child| namespace.tree().is_mount_point(child))
         };
-        let mut encoder = fast_attributes::AttrEncoder::new(namespace, mask, space, self.cx.server.lease_seconds());
+        let mut encoder = AttrEncoder::new(namespace, mask, space, self.cx.server.lease_seconds());
+        let empty = Attributes { rdattr_error: Some(Status::Ok), ..Attributes::default() }.to_fattr(&mask);
         for first in [true, false] {
             let (mut unknown, mut written, mut listed) =
                 (Vec::new(), Vec::new(), write_delegation::ListedFiles::default());
@@ -230,7 +263,7 @@ impl Listing<'_, '_> {
                 }
             };
             let mut sink = |entry: DirectoryEntry<Arc<dyn Object>>| match entry.file {
-                None => self.push(entry.cookie, entry.name, empty_attributes(&mask)),
+                None => self.push(entry.cookie, entry.name, (empty.mask, &empty.values)),
                 Some(Err(SourceError::MOVED)) => self.push_mount_point(entry.cookie, entry.name, entry.fileid),
                 Some(_) if is_mount_point(&entry.name) => self.push_mount_point(entry.cookie, entry.name, entry.fileid),
                 // The entry was removed during the listing, so skip it.
@@ -288,8 +321,7 @@ impl Listing<'_, '_> {
             for fsid in unknown {
                 namespace.index_of(&node.export, fsid).await?;
             }
-            self.entries.clear();
-            (self.space_left, self.failed) = (space_left, None);
+            (self.entries, self.last_cookie, self.space_left, self.failed) = (Writer::new(), cookie, space_left, None);
         }
         Err(Status::Delay)
     }
@@ -297,7 +329,7 @@ impl Listing<'_, '_> {
     /// Queues the handles of the following pages for registration, so that a long listing needs few Raft proposals.
     /// Errors are ignored, since they recur when those pages are listed.
     async fn prefetch_handles(&self, node: &ExportObject) {
-        let (namespace, Some(last)) = (&self.cx.server.namespace, self.entries.last()) else { return };
+        let namespace = &self.cx.server.namespace;
         let mut sink = |entry: DirectoryEntry<Arc<dyn Object>>| {
             let handle = match entry.file {
                 Some(Ok(EntryObject::Open(file))) => {
@@ -313,18 +345,18 @@ impl Listing<'_, '_> {
             if handle == Some(Err(Status::Delay)) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
         let limits = ListLimits { entries: ENTRIES_MAX, bytes: RECORD_MAX as usize };
-        if let Err(status) = node.read_directory(self.cx.caller, last.cookie, limits, true, &mut sink).await {
+        if let Err(status) = node.read_directory(self.cx.caller, self.last_cookie, limits, true, &mut sink).await {
             tracing::debug!(?status, "READDIR prefetch for the filehandle table failed");
         }
     }
 
-    fn push_result(&mut self, cookie: u64, name: Bytes, attrs: Result<Fattr, Status>) -> ControlFlow<()> {
+    fn push_result(&mut self, cookie: u64, name: Bytes, attrs: Result<FattrRef<'_>, Status>) -> ControlFlow<()> {
         match attrs {
             Ok(attrs) => self.push(cookie, name, attrs),
             Err(Status::Stale) => ControlFlow::Continue(()),
             Err(status) if self.mask.has(Attr::RdattrError) => {
                 let attrs = Attributes { rdattr_error: Some(status), ..Attributes::default() };
-                self.push(cookie, name, attrs.to_fattr(&self.mask))
+                self.push_attributes(cookie, name, &attrs)
             }
             Err(status) => {
                 self.failed = Some(status);
@@ -346,8 +378,4 @@ fn fsid_index(
         unknown.push(fsid);
     }
     index.ok_or(Status::Delay)
-}
-
-fn empty_attributes(mask: &Bitmap) -> Fattr {
-    Attributes { rdattr_error: Some(Status::Ok), ..Attributes::default() }.to_fattr(mask)
 }
