@@ -4,7 +4,10 @@ use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use forebay_cluster::listen::Acceptor;
 pub use forebay_cluster::listen::bind;
-use futures_util::future::BoxFuture;
+use futures_util::{
+    FutureExt as _,
+    future::{BoxFuture, join},
+};
 use ipnet::IpNet;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpListener;
@@ -37,7 +40,7 @@ fn serve_boxed(
     listener: TcpListener,
     drain: CancellationToken,
 ) -> BoxFuture<'_, ()> {
-    let stop = drain.clone();
+    let (stop, stopping) = (drain.clone(), server.clone());
     let on_accept = move |mut stream, peer: SocketAddr| {
         server.metrics.connections_accepted.increment(1);
         if let Err(error) = tune(&stream) {
@@ -56,7 +59,13 @@ fn serve_boxed(
             }
         })
     };
-    Box::pin(ACCEPTOR.run(listener, stop, on_accept))
+    let accepting = ACCEPTOR.run(listener, stop.clone(), on_accept).boxed();
+    let freeing = async move {
+        // Not after the connections have drained, since no client can renew its lease meanwhile.
+        stop.cancelled().await;
+        stopping.free_courtesy_clients().await;
+    };
+    join(accepting, freeing).map(drop).boxed()
 }
 
 fn tune(stream: &tokio::net::TcpStream) -> io::Result<()> {

@@ -183,12 +183,21 @@ impl Server {
         let expired = self.clients.lock().expired(lease, now);
         let past_courtesy = self.clients.lock().expired(lease.saturating_mul(COURTESY_LEASES), now);
         let past_courtesy: HashSet<ClientId> = past_courtesy.into_iter().collect();
-        let stateless = self.files.without_state(expired.iter().copied().collect());
-        let is_removable = |client: &ClientId| stateless.contains(client) || past_courtesy.contains(client);
+        let is_removable = |client: &ClientId| !self.files.has_state(*client) || past_courtesy.contains(client);
         // Check again, because a client may have renewed its lease since.
         let removed: Vec<ClientId> =
             expired.into_iter().filter(is_removable).filter(|client| self.take_expired(*client)).collect();
         self.free_clients(&removed).await;
+    }
+
+    /// Frees the courtesy clients of a standalone node that stops, or its next grace period would wait for them. In a
+    /// cluster they block no ordinary open or lock.
+    pub(crate) async fn free_courtesy_clients(&self) {
+        if !self.is_clustered() {
+            let mut expired = self.clients.lock().expired(self.lease_ms(), self.now());
+            expired.retain(|client| self.take_expired(*client));
+            self.free_clients(&expired).await;
+        }
     }
 
     /// Revokes a delegation, if the client still has it.

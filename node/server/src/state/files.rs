@@ -27,7 +27,7 @@ pub(crate) use self::aliases::Requested;
 pub use self::delegations::{DelegationInfo, DelegationKind, DelegationRequest, Need, RegistryId};
 use self::{
     delegations::{Delegations, Totals, is_delegation},
-    opens::{Open, Opens},
+    opens::{Open, OpenFiles, Opens},
 };
 use super::{
     StateKey,
@@ -218,19 +218,6 @@ impl StateTable {
         self.shards.iter().any(|shard| shard.lock().has_state(client))
     }
 
-    /// Those of `clients` that have no open. It takes one pass over the opens, however many clients there are.
-    pub(crate) fn without_state(&self, mut clients: HashSet<ClientId>) -> HashSet<ClientId> {
-        for shard in &self.shards {
-            if clients.is_empty() {
-                break;
-            }
-            for open in shard.lock().files.values().flat_map(|state| state.opens.iter()) {
-                clients.remove(&open.client);
-            }
-        }
-        clients
-    }
-
     /// Frees everything a client holds.
     pub fn release_client(&self, client: ClientId) {
         self.unresolved.release_client(client);
@@ -306,13 +293,22 @@ pub struct FileTable {
     next: u64,
     files: HashMap<StateKey, FileState>,
     stateids: HashMap<Other, StateKey>,
+    by_client: OpenFiles,
     delegations: Delegations,
 }
 
 impl FileTable {
     fn new(shard: u8, epoch: u32) -> Self {
         let (files, stateids) = (HashMap::default(), HashMap::default());
-        Self { shard, epoch, next: 1, files, stateids, delegations: Delegations::default() }
+        Self {
+            shard,
+            epoch,
+            next: 1,
+            files,
+            stateids,
+            by_client: OpenFiles::default(),
+            delegations: Delegations::default(),
+        }
     }
 
     /// Returns the `other` field of a new stateid: shard, boot epoch and a unique number.
@@ -388,6 +384,7 @@ impl FileTable {
             state.locks.push(LockState { other: stateid.other, seqid: stateid.seqid, owner, open });
         }
         self.stateids.insert(stateid.other, file);
+        self.by_client.insert(client, file);
         true
     }
 
@@ -441,6 +438,7 @@ impl FileTable {
         let owner = Bytes::copy_from_slice(&owner);
         state.opens.insert(Open { other, seqid: 1, client, owner, access, deny, history, uid, is_placeholder: false });
         self.stateids.insert(other, file);
+        self.by_client.insert(client, file);
         Ok(Stateid { seqid: 1, other })
     }
 
@@ -496,6 +494,9 @@ impl FileTable {
         state.in_doubt.retain(|owner| owner.client != client);
         let is_last = state.opens.of(client).iter().all(|open| open.other == stateid.other || open.is_placeholder);
         let removed = state.opens.remove(client, |open| is_last || open.other == stateid.other);
+        if is_last {
+            self.by_client.remove(client, file);
+        }
         let (stateids, ranges) = (&mut self.stateids, &mut state.ranges);
         for other in &removed {
             stateids.remove(other);
@@ -585,7 +586,7 @@ impl FileTable {
     }
 
     fn has_state(&self, client: ClientId) -> bool {
-        self.files.values().any(|state| !state.opens.of(client).is_empty())
+        self.by_client.first(client).is_some()
     }
 
     fn release_client(&mut self, client: ClientId) -> Vec<Box<dyn OpenPin>> {
@@ -594,25 +595,26 @@ impl FileTable {
             self.stateids.remove(&delegation);
         }
         let stateids = &mut self.stateids;
-        self.files.retain(|_, state| {
+        while let Some(file) = self.by_client.first(client) {
+            self.by_client.remove(client, file);
+            let Some(state) = self.files.get_mut(&file) else { continue };
             state.locks.retain(|lock| lock.owner.client != client || stateids.remove(&lock.other).is_none());
             for other in state.opens.remove(client, |_| true) {
                 stateids.remove(&other);
             }
             state.ranges.release_client(client);
             state.in_doubt.retain(|owner| owner.client != client);
-            let remains = !state.opens.is_empty();
-            if !remains {
-                pins.extend(state.pin.take());
+            if state.opens.is_empty() {
+                pins.extend(self.files.remove(&file).and_then(|state| state.pin));
             }
-            remains
-        });
+        }
         pins
     }
 
     fn release_file_systems(&mut self, fsids: &HashSet<u32>) -> (Vec<Freed>, Vec<Box<dyn OpenPin>>) {
         let (mut freed, mut pins) = (Vec::new(), Vec::new());
         for (file, state) in self.files.extract_if(|_, state| fsids.contains(&state.fsid)) {
+            state.opens.iter().for_each(|open| self.by_client.remove(open.client, file));
             let opened = state.opens.iter().map(|open| open.other);
             for other in opened.chain(state.locks.iter().map(|lock| lock.other)) {
                 self.stateids.remove(&other);

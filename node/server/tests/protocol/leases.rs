@@ -103,3 +103,16 @@ async fn any_sequence_renews_the_lease(through: Mode) {
     let opened = status(&other, at_then("data", [open("o", "file", WRITE, 0)])).await;
     assert_eq!(opened, Status::ShareDenied);
 }
+
+#[apply(in_each_mode_in_virtual_time)]
+async fn grace_does_not_wait_for_a_client_that_had_expired_before_the_restart(through: Mode) {
+    for has_expired in [false, true] {
+        let lab = Lab::default().in_memory().mode(through).lease(LEASE);
+        let held = lock_holder(&lab).await;
+        if has_expired {
+            let_lease_expire().await;
+        }
+        held.running.stop().await;
+        assert_eq!(lab.start().await.server.in_grace(), !has_expired);
+    }
+}

@@ -1,11 +1,14 @@
-//! The opens of one file. A shared library may be open on thousands of clients, so they are sorted by client.
+//! The opens of each file, and the open files of each client.
 
-use std::ops::{Deref, Range};
+use std::{
+    collections::BTreeSet,
+    ops::{Deref, Range},
+};
 
 use bytes::Bytes;
 use forebay_proto::nfs4::ClientId;
 
-use super::{Other, ShareBits};
+use super::{Other, ShareBits, StateKey};
 
 #[derive(Debug)]
 pub(super) struct Open {
@@ -23,6 +26,7 @@ pub(super) struct Open {
     pub(super) is_placeholder: bool,
 }
 
+/// The opens of one file. A shared library may be open on thousands of clients, so they are sorted by client.
 #[derive(Debug, Default)]
 pub(super) struct Opens(Vec<Open>);
 
@@ -66,5 +70,23 @@ impl Opens {
     pub(super) fn remove(&mut self, client: ClientId, is_removed: impl Fn(&Open) -> bool) -> Vec<Other> {
         let range = self.range(client);
         self.0.extract_if(range, |open| is_removed(open)).map(|open| open.other).collect()
+    }
+}
+
+/// The files that each client has open, so that removing or migrating a client does not visit those of the others.
+#[derive(Debug, Default)]
+pub(super) struct OpenFiles(BTreeSet<(u64, u128)>);
+
+impl OpenFiles {
+    pub(super) fn insert(&mut self, client: ClientId, file: StateKey) {
+        self.0.insert((client.0, file.0));
+    }
+
+    pub(super) fn remove(&mut self, client: ClientId, file: StateKey) {
+        self.0.remove(&(client.0, file.0));
+    }
+
+    pub(super) fn first(&self, client: ClientId) -> Option<StateKey> {
+        self.0.range((client.0, 0)..=(client.0, u128::MAX)).next().map(|(_, file)| StateKey(*file))
     }
 }

@@ -162,3 +162,38 @@ fn in_doubt_locks_are_released_with_the_open() {
     table.release_client(ClientId(2));
     assert!(table.files[&FILE].in_doubt.is_empty());
 }
+
+#[test]
+fn index_by_client_follows_every_way_in_which_opens_begin_and_end() {
+    let seed = forebay_fixtures::virtual_time::seed();
+    println!("seed {seed}");
+    let (mut random, mut table, mut former_home) = (fastrand::Rng::with_seed(seed), table(), FileTable::new(7, 9));
+    for _ in 0..5_000 {
+        let (client, fsid) = (ClientId(random.u64(..3)), random.u32(..3));
+        let file = StateKey(fsid.into());
+        match random.u8(..10) {
+            0..2 => {
+                let request = request(client.0, if random.bool() { "a" } else { "b" }, 1, random.u32(..2));
+                drop(table.open(file, OpenRequest { fsid, ..request }));
+            }
+            2 => {
+                let other = if random.bool() { former_home.new_other() } else { former_home.new_lock_other(b"p") };
+                table.adopt_stateid((file, fsid), client, &Stateid { seqid: 1, other }, Vec::new);
+            }
+            3 => {
+                table.release_client(client);
+                assert!(!table.has_state(client));
+            }
+            4 => drop(table.release_file_systems(&HashSet::from_iter([fsid]))),
+            _ => {
+                if let Some(other) = random.choice(table.opens_of(file, client)).map(|open| open.other) {
+                    table.close(file, client, &Stateid { seqid: 0, other }).unwrap();
+                }
+            }
+        }
+        for client in (0..3).map(ClientId) {
+            let first = (0..3).map(StateKey).find(|file| table.is_open_by(*file, client));
+            assert_eq!(table.by_client.first(client), first);
+        }
+    }
+}
