@@ -4,6 +4,7 @@
 //! commands. Invariant: an acknowledged command is on disk on a quorum, and every node applies it once, in the same
 //! order.
 
+pub mod channel_cache;
 pub mod core;
 mod database;
 mod endpoint;

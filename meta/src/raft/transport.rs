@@ -6,16 +6,21 @@
 //! - Invalid input from a peer causes at most an error.
 //! - [`TransportError::NotSent`] is returned only if the message was certainly not delivered.
 
-use std::{collections::HashMap, error::Error, io, sync::Arc, time::Duration};
+use std::{
+    error::Error,
+    io,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
-use parking_lot::Mutex;
 use tokio::{sync::mpsc, time};
 use tonic::{Code, Request, Response, Status, Streaming, transport::Channel};
 
 use super::{
+    channel_cache::ChannelCache,
     group::MAX_COMMAND_BYTES,
     network::{Endpoint, Peer, Rpc, RpcReply, Transport, TransportError},
     records::Record,
@@ -53,15 +58,14 @@ pub struct SpeaksFor(pub Arc<dyn Fn(NodeId) -> bool + Send + Sync>);
 
 pub struct Grpc {
     connect: Connect,
-    /// Keyed by node and address, because a channel is for a specific node and an address may be reassigned. Entries
-    /// are never removed, so there is one for every member seen by this process.
-    channels: Mutex<HashMap<(NodeId, String), Channel>>,
+    /// Keyed by node and address, because a channel is for a specific node and an address may be reassigned.
+    channels: ChannelCache<(NodeId, String)>,
 }
 
 impl Grpc {
     /// Creates a transport that obtains its channels from `connect`.
     pub fn new(connect: Connect) -> Arc<Self> {
-        Arc::new(Self { connect, channels: Mutex::default() })
+        Arc::new(Self { connect, channels: ChannelCache::default() })
     }
 
     /// The service of node `id`.
@@ -72,16 +76,8 @@ impl Grpc {
     }
 
     fn client(&self, peer: &Peer) -> Result<RaftClient<Channel>, TransportError> {
-        let mut channels = self.channels.lock();
-        let key = (peer.id, peer.address.clone());
-        let channel = match channels.get(&key) {
-            Some(channel) => channel.clone(),
-            None => {
-                let channel = (self.connect)(peer).map_err(TransportError::NotSent)?;
-                channels.insert(key, channel.clone());
-                channel
-            }
-        };
+        let create = || (self.connect)(peer).map_err(TransportError::NotSent);
+        let channel = self.channels.get((peer.id, peer.address.clone()), Instant::now(), create)?;
         let client = RaftClient::new(channel).max_decoding_message_size(MAX_FRAME_BYTES);
         Ok(client.max_encoding_message_size(MAX_FRAME_BYTES.max(MAX_PART_BYTES)))
     }

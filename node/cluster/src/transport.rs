@@ -20,6 +20,7 @@ use bytes::Bytes;
 use forebay_meta::{
     raft::{
         Endpoint,
+        channel_cache::ChannelCache,
         transport::{Grpc, SpeaksFor, is_unconnected},
     },
     state::NodeId,
@@ -498,9 +499,9 @@ pub struct ControlChannels {
     /// As `tls`, for a connection that the lease threads of both ends serve.
     lease_tls: Arc<rustls::ClientConfig>,
     find: AddressLookup,
-    /// By node, and by whether the lease threads use it.
-    channels: Mutex<HashMap<(NodeId, bool), (SocketAddr, Channel)>>,
-    /// The time of the last failure to connect, with the same keys.
+    /// By node, address, and whether the lease threads use it.
+    channels: ChannelCache<(NodeId, SocketAddr, bool)>,
+    /// The time of a recent failure to connect, by node and by whether the lease threads had it.
     down: Mutex<HashMap<(NodeId, bool), Instant>>,
 }
 
@@ -513,7 +514,7 @@ impl ControlChannels {
         let (tls, _) = identity.control()?;
         let mut lease_tls = tls.clone();
         Arc::make_mut(&mut lease_tls).alpn_protocols.insert(0, ALPN_LEASE.to_vec());
-        Ok(Arc::new(Self { identity, tls, lease_tls, find, channels: Mutex::default(), down: Mutex::default() }))
+        Ok(Arc::new(Self { identity, tls, lease_tls, find, channels: ChannelCache::default(), down: Mutex::default() }))
     }
 
     /// A channel to a node at a fixed address. It connects on first use.
@@ -554,16 +555,9 @@ impl ControlChannels {
             return Err(CallError::NotSent(format!("node {} was recently unreachable", node.0)));
         }
         let address = (self.find)(node).ok_or_else(|| CallError::NotSent(format!("node {} is unknown", node.0)))?;
-        let mut channels = self.channels.lock();
-        match channels.get(&(node, is_for_leases)) {
-            Some((cached, channel)) if *cached == address => Ok(channel.clone()),
-            _ => {
-                let tls = if is_for_leases { &self.lease_tls } else { &self.tls };
-                let channel = self.channel_to(node, Arc::new(move |_| Some(address)), tls);
-                channels.insert((node, is_for_leases), (address, channel.clone()));
-                Ok(channel)
-            }
-        }
+        let tls = if is_for_leases { &self.lease_tls } else { &self.tls };
+        let create = || Ok(self.channel_to(node, Arc::new(move |_| Some(address)), tls));
+        self.channels.get((node, address, is_for_leases), Instant::now(), create)
     }
 }
 
@@ -619,7 +613,9 @@ impl ControlChannels {
             Err(status) => {
                 let error = call_error(&status);
                 if matches!(error, CallError::NotSent(_)) && status.code() == Code::Unavailable {
-                    self.down.lock().insert((to, LeaseRuntime::is_current()), Instant::now());
+                    let mut down = self.down.lock();
+                    down.retain(|_, since| since.elapsed() < DOWN_BACKOFF);
+                    down.insert((to, LeaseRuntime::is_current()), Instant::now());
                 }
                 Err(error)
             }

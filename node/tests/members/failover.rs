@@ -79,6 +79,24 @@ async fn session_works_over_connections_to_any_node() {
     assert!(relayed, "{}", farm.metrics(1));
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn relay_link_is_closed_with_its_node_although_the_client_stays_connected() {
+    let mut farm = three_nodes(&["--rebalance=off".into()]);
+    let (session, ..) = holder(&farm, 0, "a").await;
+    let connection = Connection::connect(farm.nfs(1), options(&farm, 0, "a").credential).await.unwrap();
+    let args = SequenceArgs { session: session.id, sequence: 1, slot: 60, highest_slot: 63, cache_this: false };
+    assert_eq!(connection.compound(2, &[Op::Sequence(args)]).await.unwrap().0, Status::Ok);
+    let home = farm.nfs(0).to_string();
+    let has_link = || {
+        let sockets = std::process::Command::new("ss").args(["-Htnp", "dst", &home]).output().unwrap().stdout;
+        String::from_utf8_lossy(&sockets).contains("\"forebay\"")
+    };
+    assert!(has_link());
+    farm.kill(0);
+    farm.wait("the link is closed", || !has_link());
+    drop(connection);
+}
+
 /// In a Spot wave, draining nodes stay in the ring until their own clients have left.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn draining_node_sends_new_clients_past_other_draining_nodes() {

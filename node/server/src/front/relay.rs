@@ -111,6 +111,9 @@ struct Client {
     tls: Option<TlsIdentity>,
 }
 
+/// A connection's links, by address and by whether they use TLS.
+type OpenLinks = tokio::sync::Mutex<HashMap<(SocketAddr, bool), Arc<Connection>>>;
+
 /// The identity of a connection's peer, and the connection's relay links to other nodes.
 #[derive(Debug)]
 pub struct Relay {
@@ -119,8 +122,7 @@ pub struct Relay {
     connected_at: Instant,
     speaks_for: OnceLock<Client>,
     challenge: Mutex<Option<[u8; CHALLENGE_BYTES]>>,
-    /// The links, by address and by whether they use TLS.
-    links: tokio::sync::Mutex<HashMap<(SocketAddr, bool), Arc<Connection>>>,
+    links: Arc<OpenLinks>,
     client: Mutex<Option<Arc<ClientShared>>>,
     clientid: AtomicU64,
     /// A COMPOUND has arrived, so TLS can no longer be started.
@@ -141,7 +143,7 @@ impl Relay {
             connected_at: Instant::now(),
             speaks_for: OnceLock::new(),
             challenge: Mutex::default(),
-            links: tokio::sync::Mutex::default(),
+            links: Arc::default(),
             client: Mutex::default(),
             clientid: AtomicU64::new(u64::MAX),
             has_compound: AtomicBool::new(false),
@@ -287,7 +289,6 @@ impl Relay {
         // nodes.
         let is_vouched = is_vouched(record);
         let links = server.links().filter(|_| client.tls.is_some() || is_vouched);
-        let key = (address, links.is_some());
         let mut home_changed = std::pin::pin!(async {
             while matches!(route(), Route::Remote(_, current) if current == address) {
                 tokio::time::sleep(HOME_CHECK_INTERVAL).await;
@@ -321,10 +322,7 @@ impl Relay {
                 None
             }
             None => {
-                let mut links = self.links.lock().await;
-                if links.get(&key).is_some_and(|current| Arc::ptr_eq(current, &link)) {
-                    links.remove(&key);
-                }
+                remove_link(&self.links, &link).await;
                 None
             }
         }
@@ -342,7 +340,15 @@ impl Relay {
             return Some(link.clone());
         }
         let link = Arc::new(connect(&self::key(server), to, client, tls_links).await?);
-        tokio::spawn(forward_callbacks(link.calls(), Arc::downgrade(&link), self.callbacks.clone()));
+        let forwarding = forward_callbacks(link.calls(), Arc::downgrade(&link), self.callbacks.clone());
+        let (all, this) = (Arc::downgrade(&self.links), Arc::downgrade(&link));
+        tokio::spawn(async move {
+            forwarding.await;
+            // The other node has closed the link, and may be gone for good.
+            if let Some((all, this)) = all.upgrade().zip(this.upgrade()) {
+                remove_link(&all, &this).await;
+            }
+        });
         links.insert(key, link.clone());
         Some(link)
     }
@@ -485,6 +491,10 @@ async fn forward_callbacks(mut calls: mpsc::Receiver<Bytes>, link: Weak<Connecti
         }
     };
     stream::poll_fn(|context| calls.poll_recv(context)).for_each_concurrent(CALLBACKS_MAX, forward).await;
+}
+
+async fn remove_link(links: &OpenLinks, link: &Arc<Connection>) {
+    links.lock().await.retain(|_, other| !Arc::ptr_eq(other, link));
 }
 
 fn header(xid: u32, procedure: u32) -> CallHeader {
