@@ -18,7 +18,7 @@ use std::{
 use bytes::Bytes;
 use forebay_telemetry::panics::permanent;
 use openraft::{
-    BasicNode, ChangeMembers, Raft, ReadPolicy, ServerState,
+    BasicNode, ChangeMembers, Instant as _, Raft, ReadPolicy, ServerState,
     async_runtime::watch::WatchReceiver,
     errors::{ChangeMembershipError, ClientWriteError, InitializeError, LinearizableReadError, RaftError},
     raft::linearizable_read::{Linearizer, ReadLogId},
@@ -35,7 +35,7 @@ use super::{
     log_store::{LogStore, LogWatch},
     log_writer::LogStats,
     network::{NetworkFactory, Peer, Request, RequestOutcome, Rpc, RpcReply, Transport, TransportError},
-    options::{Options, config},
+    options::{Options, RETAINED_ENTRIES, config},
     state_machine::{Replica, StateMachine},
     types::{CommandBytes, LogIdOf, NodeId, Types},
 };
@@ -47,6 +47,8 @@ const MAX_IN_FLIGHT_BYTES: usize = 64 << 20;
 const MIN_COMMAND_BYTES: usize = 1 << 10;
 /// Retry delay when the leader is unknown or did not accept a request. It is a small fraction of an election timeout.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// The time after which a snapshot is due however small the log is. Leases alone take hours to reach the thresholds.
+const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(300);
 
 /// An error from starting a Raft member.
 #[derive(Debug, thiserror::Error)]
@@ -338,12 +340,29 @@ async fn trigger_snapshots<C: Core>(raft: Raft<Types, StateMachine<C>>, replica:
         tokio::select! {
             () = stop.cancelled() => return,
             () = replica.snapshot_due() => {}
+            () = time::sleep(SNAPSHOT_INTERVAL) => {
+                let metrics = raft.metrics().borrow_watched().clone();
+                let index = |position: &Option<LogIdOf>| position.map_or(0, |position| position.index);
+                let silence = |id| Some(metrics.heartbeat.as_ref()?.get(id)?.as_ref()?.elapsed());
+                let followers = metrics.replication.iter().flatten().map(|(id, matched)| (index(matched), silence(id)));
+                if !is_purgeable(index(&metrics.last_applied), index(&metrics.purged), followers) {
+                    continue;
+                }
+            }
         }
         if raft.trigger().snapshot().await.is_err() {
             // The Raft node has stopped and has already reported why.
             return;
         }
     }
+}
+
+/// Whether a snapshot would purge entries, and none that a live follower lacks. One that is receiving an earlier snapshot
+/// would otherwise need the next one too. `followers` has each one's last entry, and the time since its last response.
+fn is_purgeable(applied: u64, purged: u64, mut followers: impl Iterator<Item = (u64, Option<Duration>)>) -> bool {
+    let last = applied.saturating_sub(RETAINED_ENTRIES);
+    last > purged
+        && followers.all(|(matched, silence)| matched >= last || silence.is_none_or(|it| it >= SNAPSHOT_INTERVAL))
 }
 
 fn change_error(error: RaftError<Types, ClientWriteError<Types>>) -> ChangeError {
@@ -449,5 +468,18 @@ fn write_outcome(error: RaftError<Types, ClientWriteError<Types>>) -> RequestOut
         }
         RaftError::APIError(other) => RequestOutcome::Refused(other.to_string()),
         RaftError::Fatal(fatal) => RequestOutcome::Unknown(fatal.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn periodic_snapshot_needs_entries_to_purge_that_all_live_followers_have() {
+        let (applied, live) = (RETAINED_ENTRIES + 100, Some(Duration::ZERO));
+        assert!(is_purgeable(applied, 99, [(100, live), (0, None), (0, Some(SNAPSHOT_INTERVAL))].into_iter()));
+        assert!(!is_purgeable(applied, 99, [(applied, live), (99, live)].into_iter()));
+        assert!(!is_purgeable(applied, 100, [(applied, live)].into_iter()));
     }
 }

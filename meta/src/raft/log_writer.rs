@@ -13,7 +13,7 @@ use std::{
 
 use openraft::storage::IOFlushed;
 use parking_lot::Mutex;
-use rocksdb::{DB, WriteBatch, WriteOptions};
+use rocksdb::{DB, FlushOptions, WriteBatch, WriteOptions};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
@@ -103,7 +103,8 @@ impl Writer {
     }
 
     fn write(&mut self, writes: &[Write], options: &WriteOptions) -> io::Result<()> {
-        if writes.iter().any(|write| matches!(write, Write::Purge { .. })) {
+        let purges = writes.iter().any(|write| matches!(write, Write::Purge { .. }));
+        if purges {
             (self.barrier)()?;
         }
         let mut batch = WriteBatch::default();
@@ -118,6 +119,12 @@ impl Writer {
             batch.put(COMMITTED_KEY, records::encode(COMMITTED_KEY, &position));
         }
         self.database.write_opt(batch, options).map_err(io_error)?;
+        if purges {
+            // Purged entries stay in the memtable and its write-ahead log until that is flushed.
+            let mut background = FlushOptions::default();
+            background.set_wait(false);
+            self.database.flush_opt(&background).map_err(io_error)?;
+        }
         self.committed_on_disk = committed;
         self.stats.batches.fetch_add(1, Ordering::Relaxed);
         Ok(())

@@ -12,7 +12,7 @@ use super::{state_machine::SnapshotAfter, types::NodeId};
 /// Snapshot transfer timeout, sufficient for ten million rows over a slow network.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Entries retained in the log after a snapshot, for followers that lag slightly.
-const RETAINED_ENTRIES: u64 = 10_000;
+pub(super) const RETAINED_ENTRIES: u64 = 2 * MAX_MESSAGE_ENTRIES;
 /// Capacity of the channels to openraft's core task: 16 times the requests that a busy node has in flight.
 const CHANNEL_SLOTS: u64 = 2_048;
 /// Maximum entries per message. The log store separately limits their total size.

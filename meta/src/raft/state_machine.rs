@@ -53,7 +53,7 @@ pub struct SnapshotAfter {
 }
 
 impl Default for SnapshotAfter {
-    /// The log then covers an outage of several minutes under load, and takes about a second to read at startup.
+    /// The log then takes at most about a second to read at startup.
     fn default() -> Self {
         Self { entries: 200_000, bytes: 128 << 20 }
     }
