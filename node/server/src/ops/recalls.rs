@@ -39,6 +39,8 @@ use crate::{
 
 /// The retry interval of CB_RECALL.
 const RECALL_RETRY: Duration = Duration::from_millis(500);
+/// How often a new recall checks whether the holder has a back channel. One that was just adopted is creating its session.
+const BACK_CHANNEL_POLL: Duration = Duration::from_millis(20);
 /// The pause between attempts to resolve the files of adopted write delegations.
 const RESOLVE_RETRY: Duration = Duration::from_millis(200);
 /// How long a call waits for a recall before it gets DELAY. Clients wait at most a minute for a reply.
@@ -220,8 +222,8 @@ fn spawn_recall(server: &Arc<Server>, holder: DelegationInfo, reason: RecallReas
             // The client has expired, which also freed its other delegations.
             return;
         }
-        let (key, since) = (node.key(), server.now());
-        let (mut recall, mut needs_whole_lease) = (Recall::new(Instant::now()), space_limit > 0);
+        let (key, since, began) = (node.key(), server.now(), Instant::now());
+        let (mut recall, mut needs_whole_lease) = (Recall::new(began), space_limit > 0);
         let handle = handle(&server, node).await.unwrap_or_default();
         while server.files.of(key).is_delegated(key, client, &stateid) {
             let lease = Duration::from_millis(server.lease_ms());
@@ -235,7 +237,8 @@ fn spawn_recall(server: &Arc<Server>, holder: DelegationInfo, reason: RecallReas
                 recall.advance(server.may_mutate(), Instant::now());
             }
             // A relay of an earlier release passes no callbacks, which is not the holder's fault.
-            if !recall.is_acknowledged() && server.sessions.with_back_channel(client).is_none() {
+            let lacks_channel = !recall.is_acknowledged() && server.sessions.with_back_channel(client).is_none();
+            if lacks_channel {
                 let is_busy = server.sessions.of_client(client).iter().any(|session| session.busy(None));
                 needs_whole_lease |=
                     server.clients.lock().shared(client).is_some_and(|holder| holder.mark_unreachable(since, is_busy));
@@ -249,7 +252,8 @@ fn spawn_recall(server: &Arc<Server>, holder: DelegationInfo, reason: RecallReas
                 Outcome::Revoke => return server.revoke_delegation(key, client, &stateid),
             }
             let returned = server.files.returned.notified();
-            let _ = tokio::time::timeout(RECALL_RETRY, returned).await;
+            let pause = if lacks_channel && began.elapsed() < RECALL_RETRY { BACK_CHANNEL_POLL } else { RECALL_RETRY };
+            let _ = tokio::time::timeout(pause, returned).await;
         }
     });
 }
