@@ -416,11 +416,16 @@ impl DirectoryCache {
         };
         // One request covers the directory and the file if this node owns both. If only the file's version is in doubt,
         // its revalidation is shared with other opens instead.
+        // Other nodes may have the data, and can be searched for it only by filehandle.
+        let has_peers = self.context.ownership.owners() > 1;
+        let needs_search = |file: &CachedFile| has_peers && self.data.piggyback_len(file, &file.state()) > 0;
         let is_separate = |file: &&Arc<CachedFile>| {
             [dir, *file].iter().any(|it| !self.context.ownership.is_owner(it.cluster_key()))
                 || !file.is_small() && self.searchable_change(user, dir, began).is_some()
+                || needs_search(file)
         };
         let (lookup, refreshed) = match cached.as_ref().filter(is_separate) {
+            None if has_peers => (self.lookup_for_open(user, dir, name, 0).await, None),
             None => {
                 // The size of an uncached file is unknown. Most files are small, and the source sends no more than
                 // exists.
@@ -446,7 +451,7 @@ impl DirectoryCache {
             Some((_, Err(SourceError::Stale))) if !found.state().has_names() => {}
             Some((file, refreshed)) if Arc::ptr_eq(file, &found) => refreshed?,
             // The directory's owner is authoritative only for the name, not for the file's attributes.
-            _ if !self.is_fresh_to_open(&found, &found.state(), began) => {
+            _ if needs_search(&found) || !self.is_fresh_to_open(&found, &found.state(), began) => {
                 match self.data.revalidate_for_open(user, &found, stale, began).await {
                     Err(SourceError::Stale) => {}
                     refreshed => refreshed?,

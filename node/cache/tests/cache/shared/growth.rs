@@ -53,6 +53,29 @@ async fn growth_from_3_to_32_nodes_fetches_nothing_again() {
 }
 
 #[apply(in_virtual_time)]
+async fn open_by_name_at_any_node_fetches_nothing_again_after_growth() {
+    for (reader, has_names) in (2..=5).flat_map(|node| [(node, false), (node, true)]) {
+        let mut cluster = warm(1).await;
+        for node in 2..=5 {
+            cluster.join(NodeId(node), options(Consistency::Scratch)).await;
+        }
+        cluster.wait_converged().await;
+        let (node, user) = (cluster.node(reader), superuser());
+        for number in (0..FILES).step_by(7) {
+            let name = number.to_string();
+            if has_names {
+                node.cached.lookup(&user, &node.root, name.as_bytes()).await.unwrap();
+            }
+            let (file, _) = node.cached.lookup_to_open(&user, &node.root, name.as_bytes()).await.unwrap();
+            let has_data = node.cached.read_now(&file, 0, 1).is_some();
+            assert!(has_data || number % 2 == 1, "a small file's data comes with its open");
+            assert!(node.cached.read(&user, &file, 0, 1 << 20).await.unwrap().0 == pattern(length(number)));
+        }
+        assert_eq!(cluster.upstream.read_bytes.load(Relaxed), 0, "at {:?}, names cached: {has_names}", node.id);
+    }
+}
+
+#[apply(in_virtual_time)]
 async fn small_file_that_has_changed_is_not_taken_from_its_former_owner() {
     let mut cluster = warm(3).await;
     (0..FILES).step_by(2).for_each(|file| cluster.files.write_at(&file.to_string(), 0, b"new"));
