@@ -44,7 +44,7 @@ impl StoredChunk {
 
     /// The claim on the node that takes the chunk over.
     pub fn claim(&self) -> Claim {
-        if self.value() > 1 { Claim::Reused } else { Claim::ReadOnce }
+        if self.value() > 1 || self.was_reread { Claim::Reused } else { Claim::ReadOnce }
     }
 
     /// The claim on the node that should have a second copy, if the chunk is worth one.

@@ -67,6 +67,13 @@ impl Cache {
         None
     }
 
+    /// Records that another node owns and protects a chunk. Unless it is pinned or hot here, it becomes a spare copy, which
+    /// is evicted first.
+    pub fn demote(&self, key: &ChunkKey) {
+        let key = self.inherited.key(key);
+        self.stores.running().for_each(|store| store.demote(&key));
+    }
+
     /// Whether to fetch a chunk that another node offers. If it is stored already, the claim applies to that.
     pub fn wants(&self, key: &ChunkKey, claim: Claim) -> bool {
         let key = self.inherited.key(key);

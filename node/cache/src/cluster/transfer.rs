@@ -70,6 +70,10 @@ impl Offered {
         Self { file, version, index, length, export, expires, claim }
     }
 
+    fn claim(&self) -> Option<Claim> {
+        CLAIMS.get(usize::from(self.claim)).copied()
+    }
+
     fn key(&self) -> ChunkKey {
         ChunkKey { file: self.file, version: self.version, index: self.index }
     }
@@ -268,8 +272,7 @@ impl Transfers {
 
     /// The other node that should have a chunk which this one has.
     fn partner(&self, layout: &Layout, place: Place) -> Option<NodeId> {
-        let (me, owner, holder) = (self.coherence.me(), layout.owner(place), layout.copy_holder(place));
-        if owner == me { holder } else { Some(owner).filter(|_| holder != Some(me)) }
+        Some(layout.owner(place)).filter(|owner| *owner != self.coherence.me()).or_else(|| layout.copy_holder(place))
     }
 
     /// Offers the chunks that are due, also those whose partner was another in the `earlier` layout. Returns the time
@@ -279,8 +282,16 @@ impl Transfers {
         let mut batches = self.cache.scan(move |chunk| {
             (!chunk.is_offered || has_moved || chunk.is_pinned && renews_pins) && chunk.copy_claim().is_some()
         });
+        // A node that is out of the ring, as in a quarantine, owns its chunks again when it returns.
+        let is_member = layout.ring.members().iter().any(|(node, _)| *node == self.coherence.me());
         let send = async |outbox: &mut Outbox| {
-            self.send(outbox).await.iter().for_each(|chunk| self.cache.set_offered(&chunk.key(), true));
+            for chunk in self.send(outbox).await {
+                self.cache.set_offered(&chunk.key(), true);
+                // Only a stripe owner gets this claim, and it takes the chunk if it has a store.
+                if is_member && chunk.claim() == Some(Claim::Reused) {
+                    self.cache.demote(&chunk.key());
+                }
+            }
         };
         loop {
             let began = Instant::now();
@@ -311,7 +322,7 @@ impl Transfers {
 
     /// Returns `false` if the sender has not delivered a chunk that it still has.
     async fn receive(&self, from: NodeId, chunk: Offered) -> bool {
-        let (key, Some(&claim)) = (chunk.key(), CLAIMS.get(usize::from(chunk.claim))) else { return true };
+        let (key, Some(claim)) = (chunk.key(), chunk.claim()) else { return true };
         if !self.cache.wants(&key, claim) {
             return true;
         }

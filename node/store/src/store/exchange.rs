@@ -46,6 +46,12 @@ impl Store {
         self.core.lock().index.change(key, |chunk| chunk.offered(is_offered));
     }
 
+    pub(crate) fn demote(&self, key: &ChunkKey) {
+        let now = self.ram.epochs.now();
+        let demoted = |chunk: Chunk| if chunk.is_hot(now) || chunk.is_copy() { chunk } else { chunk.spare() };
+        self.core.lock().index.change(key, demoted);
+    }
+
     /// How this store would hold a chunk of another node; `None` if the chunk is not worth what it would evict.
     pub(crate) fn uses_for(&self, claim: Claim) -> Option<Uses> {
         let has_spare_room = self.has_spare_room();
@@ -53,7 +59,7 @@ impl Store {
         let (usage, space) = (core.index.usage(), core.unpinned_space());
         let has_room = has_spare_room || usage.bytes - usage.pinned_bytes < space / 4 * 3;
         match claim {
-            Claim::Reused => Some(Uses::Several),
+            Claim::Reused => Some(Uses::Reread),
             Claim::ReadOnce => {
                 (has_spare_room || !core.is_full() || core.spare_copy_bytes().is_some()).then_some(Uses::One)
             }
@@ -67,8 +73,9 @@ impl Store {
         let (mut core, now) = (self.core.lock(), self.ram.epochs.now());
         let may_protect = core.index.copy_bytes[1] < core.unpinned_space() / COPY_SHARE;
         core.index.change(key, |chunk| match claim {
-            Claim::Reused => chunk.stored(now, Uses::Several),
-            Claim::HotCopy if chunk.is_copy() && chunk.hit() || may_protect && !chunk.hit() => {
+            // The sender demotes what it has, which may be the copy of a hot chunk. The next offer protects that again.
+            Claim::Reused => chunk.stored(now, Uses::Reread).offered(chunk.is_offered() && !chunk.is_hot(now)),
+            Claim::HotCopy if chunk.is_copy() && chunk.hit() || may_protect => {
                 chunk.stored(now, Uses::Copy { is_protected: true })
             }
             Claim::ReadOnce if chunk.is_copy() => chunk.stored(now, Uses::One),

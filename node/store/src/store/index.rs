@@ -26,7 +26,7 @@ const HIT: u32 = 1 << 25;
 const UNREAD: u32 = 1 << 26;
 /// The chunk has been offered to the other node that should have it.
 const OFFERED: u32 = 1 << 27;
-/// The chunk is a copy of another node's, and has not been read here. With `HIT` it is protected.
+/// The chunk is a copy of another node's, and has not been read since it became one. With `HIT` it is protected.
 const COPY: u32 = 1 << 28;
 /// The top bits count the chunk's recent uses.
 const COUNT_SHIFT: u32 = 29;
@@ -40,6 +40,8 @@ pub(crate) enum Uses {
     None,
     One,
     Several,
+    /// Clients have read it again at the node that it came from, so it is also worth a copy.
+    Reread,
     /// The chunk is a copy of another node's. Eviction treats a protected one as reused, and no pin applies to either.
     Copy {
         is_protected: bool,
@@ -72,10 +74,14 @@ impl Chunk {
             Uses::None => UNREAD,
             Uses::One => 0,
             Uses::Copy { is_protected: false } => COPY,
-            Uses::Several => HIT,
+            Uses::Several | Uses::Reread => HIT,
             Uses::Copy { is_protected: true } => HIT | COPY,
         };
-        let count = self.uses(epoch).max(matches!(uses, Uses::One | Uses::Several).into());
+        let count = self.uses(epoch).max(match uses {
+            Uses::None | Uses::Copy { .. } => 0,
+            Uses::One | Uses::Several => 1,
+            Uses::Reread => 2,
+        });
         Self { used: epoch, length_and_flags: self.length_and_flags & !COPY | flags, ..self }.with_count(count)
     }
 
@@ -96,6 +102,16 @@ impl Chunk {
     pub(super) fn read_in_part(self, epoch: u32) -> Self {
         let count = self.uses(epoch).max(self.uses(self.used).clamp(1, 2));
         self.read(epoch).with_count(count).offered(self.is_offered() && epoch / HALF_LIFE == self.used / HALF_LIFE)
+    }
+
+    /// This entry as an unprotected copy.
+    pub(super) fn spare(self) -> Self {
+        Self { length_and_flags: self.length_and_flags & !(HIT | UNREAD) | COPY, ..self }.with_count(1)
+    }
+
+    /// Whether it is pinned or in frequent use, as of `epoch`.
+    pub(super) fn is_hot(&self, epoch: u32) -> bool {
+        self.pinned() || self.uses(epoch) >= HOT_USES.into()
     }
 
     pub(super) fn with_count(self, count: u32) -> Self {

@@ -337,3 +337,59 @@ async fn pin_of_a_part_leaves_out_copies_that_are_still_queued() {
         assert_eq!(cache.stats().pinned_bytes, 0);
     }
 }
+
+#[tokio::test]
+async fn demoted_chunks_are_evicted_first_unless_they_are_hot_or_pinned() {
+    let (cache, moved, own) = (full_cache(), 0..HELD / 3, HELD..HELD + HELD / 8 * 7);
+    let (hot, pinned) = (key(0, 0), key(1, 0));
+    play(&cache, moved.clone().chain(moved.clone())).await;
+    (0..3).for_each(|_| cache.record_read(&hot));
+    cache.pin_file(pinned.file, true).await.unwrap();
+    moved.for_each(|file| cache.demote(&key(file.into(), 0)));
+    play(&cache, own.clone()).await;
+    assert_eq!(own.filter(|file| cache.contains(&key((*file).into(), 0)).is_none()).count(), 0);
+    play(&cache, 2 * HELD..4 * HELD).await;
+    assert_eq!(cache.scan(|it| [hot, pinned].contains(&it.key)).flatten().count(), 2);
+}
+
+#[tokio::test]
+async fn hot_chunk_is_offered_again_after_another_node_has_demoted_its_copy() {
+    let (cache, keys) = (full_cache(), [key(0, 0), key(1, 0)]);
+    play(&cache, 0..2).await;
+    (0..3).for_each(|_| cache.record_read(&keys[0]));
+    for key in &keys {
+        cache.set_offered(key, true);
+        assert!(!cache.wants(key, crate::Claim::Reused));
+    }
+    assert_eq!(cache.scan(|it| !it.is_offered).flatten().map(|it| it.key).collect::<Vec<_>>(), [keys[0]]);
+}
+
+#[tokio::test]
+async fn chunk_that_was_read_again_stays_reused_in_a_drain_however_long_ago_that_was() {
+    let cache = full_cache();
+    play(&cache, (0..HELD / 4).chain(0..HELD / 8 * 7)).await;
+    assert_eq!(cache.scan(|it| it.claim() == crate::Claim::Reused).flatten().count() as u32, HELD / 4);
+}
+
+#[tokio::test]
+async fn reuse_moves_with_a_chunk_and_does_not_stay_with_the_demoted_one() {
+    let (cache, chunk) = (full_cache(), key(1, 0));
+    let claims = || cache.scan(|_| true).flatten().map(|it| (it.claim(), it.copy_claim())).collect::<Vec<_>>();
+    take(&cache, chunk, crate::Claim::Reused).await;
+    assert_eq!(claims(), [(crate::Claim::Reused, Some(crate::Claim::Copy))]);
+    cache.demote(&chunk);
+    assert_eq!(claims(), [(crate::Claim::ReadOnce, None)]);
+}
+
+#[tokio::test]
+async fn copy_of_a_hot_chunk_is_protected_whether_its_demotion_or_its_renewal_comes_last() {
+    let (cache, keys) = (full_cache(), [key(0, 0), key(1, 0)]);
+    for key in keys {
+        take(&cache, key, crate::Claim::Reused).await;
+    }
+    cache.demote(&keys[0]);
+    assert!(keys.iter().all(|key| !cache.wants(key, crate::Claim::HotCopy)));
+    cache.demote(&keys[1]);
+    play(&cache, HELD..3 * HELD).await;
+    assert_eq!(cache.scan(|it| keys.contains(&it.key)).flatten().count(), 2);
+}
