@@ -30,13 +30,15 @@ const REWARD: u32 = 4;
 const ALLOWANCE_MAX: u64 = 64 << 20;
 /// The same for files that are fetched whole after scattered reads. A renderer maps many at once.
 const WHOLE_FILES_MAX: u64 = 256 << 20;
-/// A smaller cache has proportionally smaller allowances, down to the minimum.
+/// Below this the allowances shrink with the square of the capacity, down to the minimum. Waste evicts a larger share of a
+/// small cache, and what it evicts there is hotter.
 const FULL_ALLOWANCE_CAPACITY: u64 = 2 << 30;
-const ALLOWANCE_MIN: u64 = 8 << 20;
+const ALLOWANCE_MIN: u64 = 4 << 20;
 /// Data that is used repays its allowance, and `1 / USE_SHARE` more. Data that missed earns each mechanism
-/// `1 / MISS_SHARE`. Five mechanisms fetch data, so they waste about an eighth of what clients need from the source.
+/// `1 / MISS_SHARE`, with which it finds out whether its guesses have become right. Five mechanisms fetch data, so that
+/// wastes at most a 32nd of what clients need from the source.
 const USE_SHARE: u64 = 10;
-const MISS_SHARE: u64 = 40;
+const MISS_SHARE: u64 = 160;
 /// The allowance for whole chunks that are fetched for isolated small reads.
 const WIDENING_MAX: u64 = 16 * CHUNK;
 
@@ -166,8 +168,8 @@ impl Ledger {
                 wasted: count("forebay_prefetch_wasted_total"),
             }
         });
-        let scaled =
-            |max: u64| (max * capacity.min(FULL_ALLOWANCE_CAPACITY) / FULL_ALLOWANCE_CAPACITY).max(ALLOWANCE_MIN);
+        let share = (capacity as f64 / FULL_ALLOWANCE_CAPACITY as f64).min(1.0).powi(2);
+        let scaled = |max: u64| ((max as f64 * share) as u64).max(ALLOWANCE_MIN);
         let mut allowances = [Allowance::new(scaled(ALLOWANCE_MAX), Instant::now()); LABELS.len()];
         allowances[Mechanism::WholeFile as usize] = Allowance::new(scaled(WHOLE_FILES_MAX), Instant::now());
         let accounts = Accounts {
@@ -309,7 +311,7 @@ mod tests {
                 wasted += 1;
             }
         }
-        assert_eq!(wasted, 32 + 995 / MISS_SHARE);
+        assert_eq!(wasted, 4 + 995 / MISS_SHARE);
     }
 
     #[tokio::test]

@@ -169,6 +169,10 @@ impl Stream {
 
     /// Selects the chunks of a sequential stream that are within its reach and have not been selected.
     fn next_in_order(&mut self, file: Extent) -> Vec<u64> {
+        // A few neighbouring tiles look sequential too. A small reader has the rest of its chunk to read meanwhile.
+        if self.bytes < file.chunk / 2 {
+            return Vec::new();
+        }
         let next = self.last / file.chunk + 1;
         let range = self.next_chunk.max(next)..(next + self.distance(file)).min(file.size.div_ceil(file.chunk));
         self.next_chunk = self.next_chunk.max(range.end);
@@ -324,7 +328,7 @@ mod tests {
             (0..4).map(|_| reads.on_read(random.u64(..48) * TILE, TILE, 48 * TILE, MIB, 8).len()).sum::<usize>()
         };
         let suggested: usize = (0..1000).map(|_| read_tiles()).sum();
-        assert!(suggested < 400, "{suggested} chunks for 1000 textures");
+        assert!(suggested < 100, "{suggested} chunks for 1000 textures");
     }
 
     #[test]
