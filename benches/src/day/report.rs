@@ -106,27 +106,37 @@ impl Run {
 
     fn add_stalls(&self, part: &mut Part) {
         let faults = &self.record.faults;
-        // The longest wait of each event, and then that of the rest of the day.
-        let mut longest = vec![0; faults.len() + 1];
+        // The longest wait of each event with its call, and then that of the rest of the day.
+        let mut longest = vec![(0, String::new()); faults.len() + 1];
         for op in &self.record.operations {
             let end_us = op.start_us + op.latency_us;
             let latest = faults.iter().rposition(|fault| fault.from_us <= end_us);
             let is_near =
                 |event: &usize| faults[*event].until_us.is_none_or(|until| op.start_us <= until + AFTERMATH_US);
             let longest = &mut longest[latest.filter(is_near).unwrap_or(faults.len())];
-            *longest = op.latency_us.max(*longest);
+            if op.latency_us > longest.0 {
+                let call = format!("client {}, {:?} at {:.1} s", op.client, op.kind, op.start_us as f64 / 1e6);
+                *longest = (op.latency_us, call.to_lowercase());
+            }
         }
-        let mut table = Table::new("Events", &["event", "start", "duration", "longest wait", "limit"]);
+        let mut table = Table::new("Events", &["event", "start", "duration", "longest wait", "limit", "call"]);
         let (seconds, mut exceeded) = (|us: u64| us as f64 / 1e6, Vec::new());
-        let usual = seconds(longest[faults.len()]);
-        for ((fault, event), longest) in faults.iter().zip(&self.events).zip(longest) {
+        let (usual, usual_call) = longest.pop().unwrap_or_default();
+        for ((fault, event), (longest, call)) in faults.iter().zip(&self.events).zip(longest) {
             let (start, duration) =
                 (fault.from_us / 1_000_000, fault.until_us.map_or(0, |until| until - fault.from_us));
             let (start, limit) = (format!("{}:{:02}", start / 60, start % 60), event.stall_limit);
-            table.row([fault.what.clone(), start, time(seconds(duration)), time(seconds(longest)), time(limit)]);
+            table.row([fault.what.clone(), start, time(seconds(duration)), time(seconds(longest)), time(limit), call]);
             exceeded.extend((seconds(longest) > limit).then(|| format!("{}: {}", event.label, time(seconds(longest)))));
         }
-        table.row(["at other times".into(), String::new(), String::new(), time(usual), String::new()]);
+        table.row([
+            "at other times".into(),
+            String::new(),
+            String::new(),
+            time(seconds(usual)),
+            String::new(),
+            usual_call,
+        ]);
         part.tables.push(table);
         let measured = if exceeded.is_empty() { format!("{} events", faults.len()) } else { exceeded.join("; ") };
         part.targets.push(Target::new("no stall beyond its event's limit", measured, exceeded.is_empty()));
