@@ -17,7 +17,7 @@ use tokio::sync::OnceCell;
 use crate::{
     endpoints::Endpoint,
     files::{Export, export::ExportId},
-    load::{CALL_BYTES_MAX, CALLS_IN_FLIGHT_CONGESTED, CALLS_IN_FLIGHT_MAX, is_congested},
+    load::{CALL_BYTES_MAX, CALLS_IN_FLIGHT_MAX},
     memory::{Memory, UNRESERVED_MAX},
     state::fair_share::{Claim, Class, Contention, Pool, Share},
     traffic::ClientTraffic,
@@ -138,10 +138,11 @@ impl<'a> Admission<'a> {
         // A relayed call may wait only while it has its reservation at the other node.
         let until = (self.bytes > UNRESERVED_MAX && load.is_relayed()).then(|| Instant::now() + RELAYED_WAIT);
         let own = |pool, weight, capacity| (pool, Claim { weight, capacity }, None);
+        let reads_max = memory.waiting_calls_max();
         let claims = [
             Some(own(calls, 1, calls_max)),
             (self.bytes > SMALL_CALL).then(|| own(&load.bytes, self.bytes, SHARED_BYTES)),
-            (!is_mutation && is_congested()).then(|| own(&load.congested_reads, 1, CALLS_IN_FLIGHT_CONGESTED)),
+            (!is_mutation && reads_max < CALLS_IN_FLIGHT_MAX).then(|| own(&load.congested_reads, 1, reads_max)),
             (self.bytes > UNRESERVED_MAX).then(|| (&memory.shares, memory.claim(self.bytes), until)),
         ];
         let (class, mut shares) = (Class { export: export.id(), is_mutation }, [None, None, None, None]);

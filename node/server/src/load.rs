@@ -10,16 +10,25 @@ pub(crate) const CALLS_IN_FLIGHT_MAX: usize = 128;
 /// While more calls than this wait on all connections together, each connection is limited to
 /// [`CALLS_IN_FLIGHT_CONGESTED`]. Each call may produce a megabyte, whether or not its peer reads replies.
 const ALL_CALLS_IN_FLIGHT_MAX: usize = 2048;
-pub(crate) const CALLS_IN_FLIGHT_CONGESTED: usize = 16;
+const CALLS_IN_FLIGHT_CONGESTED: usize = 16;
+/// The same while the waiting calls also take more memory than a third of the budget.
+const CALLS_IN_FLIGHT_MIN: usize = 4;
+/// Approximately the state of a READ that waits for the source, and of its fetch.
+const WAITING_CALL_BYTES: usize = 32 << 10;
 /// Limit on the record bytes of a connection's running calls, enough for the parallel WRITEs of a fast client.
 pub(crate) const CALL_BYTES_MAX: usize = 24 << 20;
 
 /// The number of waiting calls on all connections, plus one for each megabyte of results beyond a call's first.
 pub(crate) static ALL_CALLS: AtomicUsize = AtomicUsize::new(0);
 
-/// Whether each connection is limited to [`CALLS_IN_FLIGHT_CONGESTED`] reads.
-pub(crate) fn is_congested() -> bool {
-    ALL_CALLS.load(Ordering::Relaxed) > ALL_CALLS_IN_FLIGHT_MAX
+/// The limit on a connection's waiting calls besides mutations, while `waiting` calls wait on all connections of a node with
+/// this memory budget.
+pub(crate) fn calls_per_connection(waiting: usize, budget: usize) -> usize {
+    match waiting {
+        ..=ALL_CALLS_IN_FLIGHT_MAX => CALLS_IN_FLIGHT_MAX,
+        _ if waiting * WAITING_CALL_BYTES <= budget / 3 => CALLS_IN_FLIGHT_CONGESTED,
+        _ => CALLS_IN_FLIGHT_MIN,
+    }
 }
 
 /// Counts one waiting call until dropped.
@@ -63,3 +72,21 @@ impl Drop for ResultCharge {
 
 /// Bytes in the outputs of all connections.
 pub(crate) static ALL_REPLY_BYTES: AtomicUsize = AtomicUsize::new(0);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn waiting_reads_of_500_clients_are_limited_by_the_memory_of_a_small_node_only() {
+        let admitted = |budget| {
+            let mut waiting = 0;
+            for call in (0..500).flat_map(|_| 0..16) {
+                waiting += usize::from(call < calls_per_connection(waiting, budget));
+            }
+            waiting
+        };
+        assert!((2_048..4_096).contains(&admitted(256 << 20)));
+        assert_eq!(admitted(1 << 30), 500 * 16);
+    }
+}

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::{
-    load::ALL_REPLY_BYTES,
+    load::{ALL_CALLS, ALL_REPLY_BYTES, calls_per_connection},
     state::fair_share::{Claim, Pool},
 };
 
@@ -148,6 +148,11 @@ impl Memory {
 
     fn for_replies(&self) -> usize {
         usable(self.budget()) - for_calls(self.budget())
+    }
+
+    /// How many calls besides mutations may wait on each connection.
+    pub(crate) fn waiting_calls_max(&self) -> usize {
+        calls_per_connection(ALL_CALLS.load(Ordering::Relaxed), self.budget())
     }
 
     /// Whether each connection may queue only one reply.

@@ -36,7 +36,7 @@ use super::{
 use crate::{
     encryption::TlsIdentity,
     endpoints::Endpoint,
-    load::{CALL_BYTES_MAX, CALLS_IN_FLIGHT_CONGESTED, CALLS_IN_FLIGHT_MAX, WaitingCall, is_congested},
+    load::{CALL_BYTES_MAX, CALLS_IN_FLIGHT_MAX, WaitingCall},
     server::Server,
     state::{
         callbacks::Callbacks,
@@ -303,8 +303,7 @@ impl Connection<'_> {
         }
         let bytes_max = if self.server.memory.is_backlogged() { 1 } else { REPLY_BYTES_MAX };
         // Mutations have small replies, and those for a hung source never end.
-        let congested_max = CALLS_IN_FLIGHT_CONGESTED + self.relay.load.mutations();
-        let calls_max = if is_congested() { congested_max.min(CALLS_IN_FLIGHT_MAX) } else { CALLS_IN_FLIGHT_MAX };
+        let calls_max = (self.server.memory.waiting_calls_max() + self.relay.load.mutations()).min(CALLS_IN_FLIGHT_MAX);
         let calls = self.running.len() < calls_max && self.running_bytes < CALL_BYTES_MAX;
         calls && self.output.len() < bytes_max
     }
