@@ -312,11 +312,11 @@ impl MeteredSource {
     async fn metered_read(
         &self,
         by: &RequestContext,
-        count: u32,
+        (file, count): (&ObjectId, u32),
         read: impl Future<Output = Result<DataRead>>,
     ) -> Result<DataRead> {
         let estimate = reads(count.into());
-        let share = self.window.admit(count.into(), by.purpose).await?;
+        let share = self.window.admit(file, count.into(), by.purpose).await?;
         self.admit(by, estimate).await?;
         let length = |read: &DataRead| read.data.bytes.len() as u64;
         let read = share.run(self.timed(read, |_| false), length).await;
@@ -508,11 +508,12 @@ impl RemoteSource for MeteredSource {
 
     async fn read(&self, by: &RequestContext, file: &ObjectId, offset: u64, count: u32) -> Result<DataRead> {
         let read = async { self.inner()?.read(by, file, offset, count).await };
-        self.share(by, ReadOnlyCall::Read { file: *file, offset, count }, || self.metered_read(by, count, read)).await
+        self.share(by, ReadOnlyCall::Read { file: *file, offset, count }, || self.metered_read(by, (file, count), read))
+            .await
     }
 
     async fn fetch(&self, by: &RequestContext, file: &ObjectId, offset: u64, count: u32) -> Result<DataRead> {
-        self.metered_read(by, count, async { self.inner()?.fetch(by, file, offset, count).await }).await
+        self.metered_read(by, (file, count), async { self.inner()?.fetch(by, file, offset, count).await }).await
     }
 
     async fn keep_open(&self, by: &RequestContext, file: &ObjectId) -> Result<Option<Box<dyn OpenPin>>> {
