@@ -76,7 +76,7 @@ impl MetadataStore {
     pub async fn read_linearizable<R>(&self, f: impl FnOnce(&State) -> R) -> Result<R, ReadError> {
         match &self.0 {
             #[cfg(feature = "replicated")]
-            Backend::Replicated(group) => group.read_linearizable(|replica| replica.read(f)).await,
+            Backend::Replicated(group) => Box::pin(group.read_linearizable(|replica| replica.read(f))).await,
             Backend::InMemory(memory) => Ok(f(&memory.lock().state)),
         }
     }
@@ -100,7 +100,8 @@ impl MetadataStore {
         }
         match &self.0 {
             #[cfg(feature = "replicated")]
-            Backend::Replicated(group) => Ok(group.propose(&command).await?),
+            // Boxed, because Raft's state would enlarge the future of every operation that may propose.
+            Backend::Replicated(group) => Ok(Box::pin(group.propose(&command)).await?),
             Backend::InMemory(memory) => Ok(memory.lock().apply(&command)),
         }
     }

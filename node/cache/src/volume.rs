@@ -2,6 +2,7 @@
 //! the [repair](crate::repair) of other cache entries before their reply.
 
 use std::{
+    pin::{Pin, pin},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -132,7 +133,7 @@ impl CachedVolume {
         user: &Credentials,
         file: &Arc<CachedFile>,
         needs: Needs,
-        operation: impl Future<Output = Result<T>>,
+        operation: Pin<&mut impl Future<Output = Result<T>>>,
     ) -> Result<T> {
         self.on(user, file, self.0.prefetcher.demand(user, file, needs, operation)).await
     }
@@ -262,7 +263,7 @@ impl Volume for CachedVolume {
 
     async fn attributes(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<FileAttributes> {
         let file = downcast_arc(object)?;
-        self.demand(user, &file, Needs::ATTRIBUTES, self.0.attributes(user, &file)).await
+        self.demand(user, &file, Needs::ATTRIBUTES, pin!(self.0.attributes(user, &file))).await
     }
 
     fn cached_attributes(&self, object: &dyn Object, max_age: MaxAge) -> Option<Result<FileAttributes>> {
@@ -331,7 +332,7 @@ impl Volume for CachedVolume {
 
     async fn access(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<AccessMask> {
         let file = downcast_arc(object)?;
-        self.demand(user, &file, Needs::METADATA, self.0.access(user, &file)).await
+        self.demand(user, &file, Needs::METADATA, pin!(self.0.access(user, &file))).await
     }
 
     async fn access_to_write(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<AccessMask> {
@@ -374,7 +375,7 @@ impl Volume for CachedVolume {
 
     async fn lookup(&self, user: &Credentials, dir: &Arc<dyn Object>, name: &[u8]) -> Result<Arc<dyn Object>> {
         let dir = downcast_arc(dir)?;
-        let lookup = self.0.lookup(user, &dir, name);
+        let lookup = pin!(self.0.lookup(user, &dir, name));
         Ok(self
             .on(user, &dir, self.0.prefetcher.demand_name(user, (&dir, name), Needs::NONE, lookup, |file| file))
             .await?)
@@ -399,7 +400,7 @@ impl Volume for CachedVolume {
         name: &[u8],
     ) -> Result<(Arc<dyn Object>, u64)> {
         let dir = downcast_arc(dir)?;
-        let lookup = self.0.lookup_to_open(user, &dir, name);
+        let lookup = pin!(self.0.lookup_to_open(user, &dir, name));
         let (file, change) = self
             .on(user, &dir, self.0.prefetcher.demand_name(user, (&dir, name), Needs::OPEN, lookup, |(file, _)| file))
             .await?;
@@ -411,7 +412,7 @@ impl Volume for CachedVolume {
         self.on_open(
             user,
             &file,
-            self.0.prefetcher.demand(user, &file, Needs::OPEN, self.0.refresh_to_open(user, &file)),
+            self.0.prefetcher.demand(user, &file, Needs::OPEN, pin!(self.0.refresh_to_open(user, &file))),
         )
         .await
     }
@@ -423,14 +424,15 @@ impl Volume for CachedVolume {
         name: &[u8],
     ) -> Result<(Arc<dyn Object>, u64)> {
         let dir = downcast_arc(dir)?;
-        let (file, change) = self.on(user, &dir, self.0.resolve_to_open(user, &dir, name, StalePolicy::Refuse)).await?;
+        let (file, change) =
+            self.on(user, &dir, pin!(self.0.resolve_to_open(user, &dir, name, StalePolicy::Refuse))).await?;
         Ok((file, change))
     }
 
     async fn refresh_to_write(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<()> {
         let file = downcast_arc(object)?;
-        self.on_open(user, &file, self.0.data.revalidate_for_open(user, &file, StalePolicy::Refuse, Instant::now()))
-            .await
+        let revalidation = pin!(self.0.data.revalidate_for_open(user, &file, StalePolicy::Refuse, Instant::now()));
+        self.on_open(user, &file, revalidation).await
     }
 
     async fn revalidate_for_stateless_open(&self, user: &Credentials, file: &Arc<dyn Object>) -> Result<()> {
@@ -439,7 +441,8 @@ impl Volume for CachedVolume {
             return Ok(());
         }
         let file = downcast_arc(file)?;
-        let revalidation = self.0.data.revalidate_attributes_for_open(user, &file, Opening::Possible, Instant::now());
+        let revalidation =
+            pin!(self.0.data.revalidate_attributes_for_open(user, &file, Opening::Possible, Instant::now()));
         self.on_open(user, &file, self.0.prefetcher.demand(user, &file, Needs::ATTRIBUTES | Needs::FRESH, revalidation))
             .await
     }
@@ -461,7 +464,7 @@ impl Volume for CachedVolume {
         count: usize,
     ) -> Result<(Bytes, bool)> {
         let file = downcast_arc(file)?;
-        self.demand(user, &file, read_needs(offset), self.0.read(user, &file, offset, count)).await
+        self.demand(user, &file, read_needs(offset), pin!(self.0.read(user, &file, offset, count))).await
     }
 
     async fn write(
@@ -604,7 +607,7 @@ impl Volume for CachedVolume {
     ) -> Result<bool> {
         let dir = downcast_arc(dir)?;
         let needs = if cookie == 0 { Needs::METADATA | Needs::LISTING } else { Needs::METADATA };
-        let listing = self.0.read_directory(user, &dir, cookie, limits, want_objects, sink);
+        let listing = pin!(self.0.read_directory(user, &dir, cookie, limits, want_objects, sink));
         let listed = self.0.prefetcher.demand(user, &dir, needs, listing).await;
         self.repair_if_vanished(user, &dir, listed.as_ref().err()).await;
         listed

@@ -11,10 +11,10 @@ pub(crate) const CALLS_IN_FLIGHT_MAX: usize = 128;
 /// [`CALLS_IN_FLIGHT_CONGESTED`]. Each call may produce a megabyte, whether or not its peer reads replies.
 const ALL_CALLS_IN_FLIGHT_MAX: usize = 2048;
 const CALLS_IN_FLIGHT_CONGESTED: usize = 16;
-/// The same while the waiting calls also take more memory than a third of the budget.
+/// The same while the waiting calls also take more memory than a sixth of the budget.
 const CALLS_IN_FLIGHT_MIN: usize = 4;
 /// Approximately the state of a READ that waits for the source, and of its fetch.
-const WAITING_CALL_BYTES: usize = 32 << 10;
+const WAITING_CALL_BYTES: usize = 16 << 10;
 /// Limit on the record bytes of a connection's running calls, enough for the parallel WRITEs of a fast client.
 pub(crate) const CALL_BYTES_MAX: usize = 24 << 20;
 
@@ -26,7 +26,7 @@ pub(crate) static ALL_CALLS: AtomicUsize = AtomicUsize::new(0);
 pub(crate) fn calls_per_connection(waiting: usize, budget: usize) -> usize {
     match waiting {
         ..=ALL_CALLS_IN_FLIGHT_MAX => CALLS_IN_FLIGHT_MAX,
-        _ if waiting * WAITING_CALL_BYTES <= budget / 3 => CALLS_IN_FLIGHT_CONGESTED,
+        _ if waiting * WAITING_CALL_BYTES <= budget / 6 => CALLS_IN_FLIGHT_CONGESTED,
         _ => CALLS_IN_FLIGHT_MIN,
     }
 }

@@ -23,6 +23,12 @@ pub fn peak_of<T>(work: impl FnOnce() -> T) -> (T, usize) {
     (result, PEAK.get().unsigned_abs())
 }
 
+/// The bytes that this thread has allocated and not freed, relative to an arbitrary start.
+#[allow(dead_code, reason = "the server's tests include this module too")]
+pub fn allocated() -> isize {
+    ALLOCATED.get()
+}
+
 fn count(change: isize) {
     // The counters are unavailable during thread exit, when they are no longer needed.
     let _ = ALLOCATED.try_with(|allocated| {

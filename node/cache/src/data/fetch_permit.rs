@@ -1,6 +1,6 @@
 //! Bounds the chunks that wait for room in the cache, without letting slow fetches block fast ones.
 
-use std::{future::Future, pin::pin, sync::Arc, time::Duration};
+use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -19,9 +19,9 @@ impl FetchPermit {
         Self { permits: permits.clone(), permit: permits.clone().acquire_owned().await.ok() }
     }
 
-    /// Runs a fetch, and releases the permit if it is slow.
-    pub(crate) async fn during<T>(&mut self, fetch: impl Future<Output = T>) -> T {
-        let mut fetch = pin!(fetch);
+    /// Runs a fetch, and releases the permit if it is slow. The fetch is boxed, so that it takes no memory while its task
+    /// waits for a permit or for the cache.
+    pub(crate) async fn during<T>(&mut self, mut fetch: Pin<Box<impl Future<Output = T>>>) -> T {
         if let Ok(fetched) = tokio::time::timeout(SLOW_FETCH, &mut fetch).await {
             return fetched;
         }
@@ -45,9 +45,9 @@ mod tests {
     async fn stuck_fetch_does_not_block_others() {
         let permits = Arc::new(Semaphore::new(1));
         let mut stuck = FetchPermit::acquire(&permits).await;
-        stuck.during(async {}).await;
+        stuck.during(Box::pin(async {})).await;
         assert_eq!(permits.available_permits(), 0);
-        let other = stuck.during(tokio::time::timeout(SLOW_FETCH * 10, FetchPermit::acquire(&permits))).await;
+        let other = stuck.during(Box::pin(tokio::time::timeout(SLOW_FETCH * 10, FetchPermit::acquire(&permits)))).await;
         drop(other.expect("the slow fetch has released its permit"));
         stuck.reacquire().await;
         assert_eq!(permits.available_permits(), 0);

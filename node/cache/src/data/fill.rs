@@ -91,7 +91,7 @@ impl DataCache {
     pub(super) async fn store(&self, to_cache: Option<ToCache>, fill: Fill, mut permit: FetchPermit) {
         if let Some(chunk) = to_cache {
             permit.reacquire().await;
-            self.insert_chunk(chunk.key, chunk.bytes.clone(), chunk.placement, fill).await;
+            Box::pin(self.insert_chunk(chunk.key, chunk.bytes.clone(), chunk.placement, fill)).await;
         }
     }
 
@@ -175,7 +175,7 @@ impl DataCache {
         let (this, (reply, replied)) = (self.clone(), tokio::sync::oneshot::channel());
         tokio::spawn(trace::propagate(async move {
             // If a joined fill fails for another user, the peer reads from the source with its own user's credentials.
-            let ((fetched, to_cache), _) = permit.during(this.fill(&ctx, &chunk, None)).await;
+            let ((fetched, to_cache), _) = permit.during(Box::pin(this.fill(&ctx, &chunk, None))).await;
             if let (Ok(fetched), Some(_)) = (&fetched, &to_cache) {
                 this.count_passed(fetched.origin, fetched.bytes.len() as u64);
             }

@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use forebay_store::{Cache, ChunkKey, Fill, Placement, Tier};
 use forebay_telemetry::trace;
 use forebay_vfs::{
@@ -160,12 +160,12 @@ impl DataCache {
     /// Returns data and the EOF flag if the range lies within one chunk in RAM and needs no revalidation.
     pub(crate) fn read_now(self: &Arc<Self>, file: &CachedFile, offset: u64, count: usize) -> Option<(Bytes, bool)> {
         let now = Instant::now();
-        let (version_id, size) = {
+        let (version_id, size, has_unread) = {
             let state = file.state();
             if state.changing > 0 || !self.attributes.is_hit(file, &state, now) {
                 return None;
             }
-            (state.version_id(), state.attributes.size)
+            (state.version_id(), state.attributes.size, state.has_unread())
         };
         if offset >= size || count == 0 {
             return Some((Bytes::new(), offset >= size));
@@ -180,11 +180,18 @@ impl DataCache {
         if chunk.len() as u64 != chunk_length(size, index) {
             return None;
         }
-        let is_isolated = self.record_read(None, file, offset, count as u64);
-        self.count_ram(file, key.index, end - offset, is_isolated);
+        // Both calls would lock the file again.
+        let is_isolated = size > CHUNK && self.record_read(None, file, offset, count as u64);
+        if has_unread {
+            self.count_ram(file, key.index, end - offset, is_isolated);
+        } else {
+            self.context.counters.ram_bytes.increment(end - offset);
+        }
         let start = index * CHUNK;
-        let range = (offset - start) as usize..(end - start) as usize;
-        let part = chunk.slice(range);
+        // Unlike `slice`, this does not write the chunk's reference count.
+        let mut part = chunk;
+        part.truncate((end - start) as usize);
+        part.advance((offset - start) as usize);
         self.cache.note_sent(&key, &part);
         self.cache.note_served(part.len() as u64);
         Some((part, end == size))
@@ -434,7 +441,7 @@ impl DataCache {
         let (this, file) = (self.clone(), file.clone());
         tokio::spawn(trace::propagate(async move {
             let mut permit = FetchPermit::acquire(&this.fetch_permits).await;
-            let (read, to_cache) = permit.during(this.fetch_chunk(&ctx, &file, target)).await;
+            let (read, to_cache) = permit.during(Box::pin(this.fetch_chunk(&ctx, &file, target))).await;
             if read.is_err() && ctx.purpose == Purpose::Ahead {
                 this.context.ledger.record_failure(Item::Chunk(file.key().into(), target.key.index));
             }

@@ -52,6 +52,11 @@ impl FileState {
         self.cold().is_some_and(|cold| cold.unread.iter().any(|it| it.0 == index && it.1 != ChunkOrigin::Widened))
     }
 
+    /// Whether any chunk is marked as unread.
+    pub(crate) fn has_unread(&self) -> bool {
+        self.cold().is_some_and(|cold| !cold.unread.is_empty())
+    }
+
     /// Records the origin of a chunk that is marked as unread.
     pub(crate) fn set_unread_origin(&mut self, index: u32, origin: ChunkOrigin) {
         let unread = self.cold.iter_mut().flat_map(|cold| &mut cold.unread);

@@ -2,7 +2,7 @@
 //! measures the wait.
 
 use std::{
-    pin::pin,
+    pin::Pin,
     sync::Arc,
     task::Poll,
     time::{Duration, Instant},
@@ -50,15 +50,15 @@ impl Prefetcher {
         }
     }
 
-    /// Runs a client's operation on an object.
+    /// Runs a client's operation on an object. It is pinned by the caller, because each `async fn` that takes a future by
+    /// value doubles the memory of a waiting call.
     pub(crate) async fn demand<T>(
         self: &Arc<Self>,
         user: &Credentials,
         file: &Arc<CachedFile>,
         needs: Needs,
-        operation: impl Future<Output = T>,
+        mut operation: Pin<&mut impl Future<Output = T>>,
     ) -> T {
-        let mut operation = pin!(operation);
         let mut missing =
             if file.marks.is_fetching() { self.missing_needs(user, file, needs, Duration::ZERO) } else { Needs::NONE };
         let joins = !missing.is_empty();
@@ -92,7 +92,7 @@ impl Prefetcher {
         user: &Credentials,
         (dir, name): (&Arc<CachedFile>, &[u8]),
         needs: Needs,
-        lookup: impl Future<Output = Result<T, SourceError>>,
+        lookup: Pin<&mut impl Future<Output = Result<T, SourceError>>>,
         object: fn(&T) -> &Arc<CachedFile>,
     ) -> Result<T, SourceError> {
         let (began, parent) = (Instant::now(), Some(&**dir));

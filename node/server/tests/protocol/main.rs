@@ -6,6 +6,9 @@
 extern crate forebay_fixtures;
 
 mod access;
+#[path = "../../../../proto/tests/allocation/mod.rs"]
+#[allow(dead_code, reason = "these tests need only a part of it")]
+mod allocation;
 mod attributes;
 mod channels;
 mod clients;

@@ -1,6 +1,7 @@
 //! The node's memory for calls and replies: clients are slowed at its limit, and none can use it to block the others.
 
 use std::{
+    ops::Range,
     sync::atomic::Ordering,
     time::{Duration, Instant},
 };
@@ -41,6 +42,44 @@ async fn writers(running: &Running, export: &str, count: usize) -> Vec<Session> 
 async fn write_all(sessions: &[Session], export: &str, offset: usize, data: &Bytes) -> Vec<Status> {
     let ops = |number| at_then(&format!("{export}/{number}"), [write(Stateid::ANONYMOUS, offset as u64, data.clone())]);
     join_all(sessions.iter().enumerate().map(|(number, session)| retry_status(session, move || ops(number)))).await
+}
+
+/// Sends a call on each of the slots, which must be unused, and reads no reply.
+async fn send_calls(stream: &mut TcpStream, session: &Session, slots: Range<u32>, ops: impl Fn(u32) -> Vec<Op>) {
+    stream.set_nodelay(true).unwrap();
+    for slot in slots {
+        let sequence = SequenceArgs { session: session.id, sequence: 1, slot, highest_slot: 31, cache_this: false };
+        let record = compound_record(slot, &credential(0), 2, &[vec![Op::Sequence(sequence)], ops(slot)].concat());
+        stream.write_all(&[&marker(record.len())[..], &record.to_bytes()].concat()).await.unwrap();
+    }
+}
+
+/// The limit on waiting calls assumes about 16 KiB for a READ, of which a client has many at once.
+#[apply(in_virtual_time)]
+async fn calls_that_wait_for_the_source_take_little_memory() {
+    for (name, kib_max) in [("READ", 18), ("LOOKUP", 16), ("OPEN", 32)] {
+        let lab = Lab::default().in_memory().cached(CachedOptions { readahead: 0, ..CachedOptions::default() });
+        lab.files().put("file", vec![0; 40 * MIB]);
+        sleep(Duration::from_secs(3)).await;
+        let running = lab.start().await;
+        let session = running.client("client").await;
+        let file = value!(done(&session, at_then("data/file", [Op::GetFh(())])).await, GetFh).handle;
+        let ops = |slot: u32| match name {
+            "READ" => vec![putfh(&file), read(Stateid::ANONYMOUS, u64::from(40 - 2 * slot) << 20, MIB as u32)],
+            "LOOKUP" => at(&format!("data/{slot}")),
+            _ => at_then("data", [open("o", &slot.to_string(), BOTH, 0)]),
+        };
+        done(&session, vec![putfh(&file), read(Stateid::ANONYMOUS, 0, 1)]).await;
+        running.upstreams[0].delay_us.store(3_600_000_000, Ordering::Relaxed);
+        let (mut stream, mut allocated) = (TcpStream::connect(running.address).await.unwrap(), Vec::new());
+        for slots in [1..4, 4..20] {
+            send_calls(&mut stream, &session, slots, ops).await;
+            sleep(Duration::from_millis(300)).await;
+            allocated.push(crate::allocation::allocated());
+        }
+        let each = (allocated[1] - allocated[0]) / 16;
+        assert!((4 << 10..=kib_max << 10).contains(&each), "{each} bytes for each {name}");
+    }
 }
 
 #[apply(in_virtual_time)]
@@ -115,11 +154,7 @@ async fn reads_are_short_while_clients_that_do_not_read_their_replies_fill_the_b
         assert!(slow.len() < 100, "the replies of {} slow readers are queued", slow.len());
         let session = running.client(&format!("slow {}", slow.len())).await;
         let mut stream = TcpStream::connect(running.address).await.unwrap();
-        for slot in 1..32 {
-            let sequence = SequenceArgs { session: session.id, sequence: 1, slot, highest_slot: 31, cache_this: false };
-            let record = compound_record(slot, &credential(0), 2, &[vec![Op::Sequence(sequence)], ops()].concat());
-            stream.write_all(&[&marker(record.len())[..], &record.to_bytes()].concat()).await.unwrap();
-        }
+        send_calls(&mut stream, &session, 1..32, |_| ops()).await;
         slow.push(stream);
     }
     assert_eq!(read_length().await, 64 << 10);
