@@ -62,9 +62,14 @@ pub(crate) struct ConnectionLoad {
 }
 
 impl ConnectionLoad {
-    /// Admitted mutations in progress.
+    /// The mutations in progress that this node has admitted, or relays to another.
     pub(crate) fn mutations(&self) -> usize {
         self.mutations.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn count_mutation(&self) -> CountedMutation<'_> {
+        self.mutations.fetch_add(1, Ordering::Relaxed);
+        CountedMutation(self)
     }
 
     /// Counts an NLM call, and returns the number of earlier ones.
@@ -102,6 +107,16 @@ impl ConnectionLoad {
     }
 }
 
+/// One of [`ConnectionLoad::mutations`], until it is dropped.
+#[derive(Debug)]
+pub(crate) struct CountedMutation<'a>(&'a ConnectionLoad);
+
+impl Drop for CountedMutation<'_> {
+    fn drop(&mut self) {
+        self.0.mutations.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
 /// A call's claim on its connection.
 #[derive(Debug)]
 pub(crate) struct Admission<'a> {
@@ -109,14 +124,14 @@ pub(crate) struct Admission<'a> {
     /// The size of the call's record.
     bytes: usize,
     shares: [Option<Share>; 4],
-    is_mutation: bool,
+    mutation: Option<CountedMutation<'a>>,
     /// The call was refused because its export has used up its share.
     pub(crate) is_refused: bool,
 }
 
 impl<'a> Admission<'a> {
     pub(crate) fn new(load: &'a ConnectionLoad, bytes: usize) -> Self {
-        Self { load, bytes, shares: Default::default(), is_mutation: false, is_refused: false }
+        Self { load, bytes, shares: Default::default(), mutation: None, is_refused: false }
     }
 
     /// Takes the call's shares, unless it has them. `slots` is the pool of the call's session, and its capacity.
@@ -155,8 +170,7 @@ impl<'a> Admission<'a> {
                 return Err(Status::Delay);
             }
         }
-        (self.shares, self.is_mutation) = (shares, is_mutation);
-        load.mutations.fetch_add(usize::from(is_mutation), Ordering::Relaxed);
+        (self.shares, self.mutation) = (shares, is_mutation.then(|| load.count_mutation()));
         Ok(())
     }
 
@@ -177,13 +191,5 @@ impl<'a> Admission<'a> {
     /// Set once the NFSv3 client's mutations of the export from earlier connections have ended.
     pub(crate) fn earlier_mutations_settled(&self, export: &Export) -> Arc<OnceCell<()>> {
         self.load.settled.lock().entry(export.id()).or_default().clone()
-    }
-}
-
-impl Drop for Admission<'_> {
-    fn drop(&mut self) {
-        if self.is_mutation {
-            self.load.mutations.fetch_sub(1, Ordering::Relaxed);
-        }
     }
 }

@@ -10,6 +10,7 @@ use forebay_proto::{
         ops::{create::CreateType, sequence::SequenceArgs},
     },
 };
+use futures_util::{FutureExt, future::join_all};
 
 use crate::{
     common::{
@@ -77,6 +78,38 @@ async fn session_works_over_connections_to_any_node() {
     let relayed =
         farm.metrics(1).lines().any(|line| line.starts_with("forebay_nfs_relayed_total ") && !line.ends_with(" 0"));
     assert!(relayed, "{}", farm.metrics(1));
+}
+
+/// More calls wait than the node allows before it limits each connection to a few.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn relayed_clients_are_answered_while_thousands_of_their_mutations_wait_for_the_source() {
+    let farm = three_nodes(&["--rebalance=off".into()]);
+    let root = done(&farm.client(0, "a").await, ops::at_then("/tree", [Op::GetFh(())])).await;
+    let Some(OpReply::GetFh(Ok(root))) = root.last() else { panic!("{root:?}") };
+    let mut clients = Vec::new();
+    for number in 0..30 {
+        let options = SessionOptions { slots: 128, ..options(&farm, 0, &format!("client {number}")) };
+        let session = Session::open(&options).await.unwrap();
+        clients.push((session, Connection::connect(farm.nfs(1), options.credential).await.unwrap()));
+    }
+    let call = async |(session, connection): &(Session, Connection), (slot, sequence), ops: Vec<Op>| {
+        let args = SequenceArgs { session: session.id, sequence, slot, highest_slot: 127, cache_this: false };
+        connection.compound(2, &[vec![Op::Sequence(args)], ops].concat()).await.unwrap().0
+    };
+    farm.freeze_source(true);
+    let removal = || vec![ops::putfh(&root.handle), ops::remove("file")];
+    let mutations = clients.iter().flat_map(|client| (10..100).map(move |slot| call(client, (slot, 1), removal())));
+    let renewals = async {
+        for sequence in 1..=3 {
+            let statuses = join_all(clients.iter().map(|client| call(client, (100, sequence), Vec::new()))).await;
+            assert!(statuses.iter().all(|status| *status == Status::Ok), "{statuses:?}");
+        }
+    };
+    tokio::select! {
+        biased;
+        () = join_all(mutations).then(|_| std::future::pending()) => {}
+        renewed = tokio::time::timeout(HANG_TIMEOUT, renewals) => renewed.expect("the connections are read"),
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -137,6 +137,11 @@ fn matches_tls_identity(server: &Server, caller: &Caller, operations: &[u8]) -> 
     }
 }
 
+/// Whether one of the next `count` operations counts as a mutation for the connection's limits.
+fn has_mutation(mut operations: Reader, count: u32) -> bool {
+    (0..count).map_while(|_| Op::decode(&mut operations).ok()).any(|op| dispatch::waits_through_outages(&op))
+}
+
 /// A COMPOUND reply under construction.
 struct ReplyBuilder {
     writer: Writer,
@@ -195,6 +200,7 @@ async fn compound(server: &Arc<Server>, relay: &Relay, received: ReceivedCall) -
     let groups = server.groups_of(&call.header.credential).await;
     if (raw.is_some() || unwrapped.is_some()) && !relay.is_here(server, reader.rest_slice()) {
         let raw = raw.unwrap_or_else(|| call.header.record(&unwrapped.unwrap_or_default()));
+        let _counted = has_mutation(reader.clone(), header.operations).then(|| relay.load.count_mutation());
         match Box::pin(relay.route(server, &raw, &reader.rest())).await {
             Routed::Here => {}
             Routed::Answered(reply) => return Outcome::Reply(reply),
@@ -223,6 +229,7 @@ async fn compound(server: &Arc<Server>, relay: &Relay, received: ReceivedCall) -
         shape,
         index: 0,
         watch,
+        has_waited: false,
         results,
         piped: None,
         usage: Usage::default(),
@@ -245,6 +252,7 @@ struct Execution<'a> {
     /// The number of operations started.
     index: u32,
     watch: Stopwatch,
+    has_waited: bool,
     results: ResultCharge,
     /// Piped data that ends the reply.
     piped: Option<Piped>,
@@ -337,6 +345,7 @@ impl Execution<'_> {
 
     /// Runs an operation at which [`Execution::advance`] stopped. `Err` is the cached reply to a retransmission.
     async fn wait(&mut self, op: Op) -> Result<OpReply, Encoded> {
+        self.has_waited = true;
         match op {
             Op::Sequence(args) => {
                 let start = sequence::begin(self.cx.server, &args, self.shape, self.digest()).await;
@@ -356,7 +365,8 @@ impl Execution<'_> {
     fn add(&mut self, reply: &OpReply) -> bool {
         let number = reply.number();
         let status = self.append_within_limit(reply);
-        let elapsed = self.watch.lap();
+        let is_timed = self.has_waited || self.cx.last || status != Status::Ok || !is_trivial(number);
+        let elapsed = if is_timed { self.watch.lap() } else { std::time::Duration::ZERO };
         self.cx.server.metrics.operation(number, status, elapsed, || self.cx.origin());
         trace::record_span(elapsed, status != Status::Ok, || (operation_name(number), Vec::new()));
         self.usage.add_operation(elapsed);
@@ -557,6 +567,13 @@ fn allows_any_flavor(op: &Op) -> bool {
 /// Whether an operation replaces the current filehandle without using it.
 fn puts_filehandle(number: OpNumber) -> bool {
     matches!(number, OpNumber::PutFh | OpNumber::PutRootFh | OpNumber::PutPubFh | OpNumber::RestoreFh)
+}
+
+/// Whether an operation that does not wait is too short to be worth a reading of the clock. Its time counts for the next.
+fn is_trivial(number: u32) -> bool {
+    OpNumber::from_number(number).is_some_and(|number| {
+        puts_filehandle(number) || matches!(number, OpNumber::Sequence | OpNumber::GetFh | OpNumber::SaveFh)
+    })
 }
 
 fn operation_name(number: u32) -> String {

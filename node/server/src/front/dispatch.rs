@@ -37,7 +37,7 @@ pub async fn run(cx: &mut Context<'_>, op: Op) -> OpReply {
     cx.cached_access = None;
     let is_mutation = may_mutate(&op);
     if (is_mutation || uses_source(&op))
-        && let Err(status) = admission::admit(cx, is_mutation || matches!(op, Op::Commit(_))).await
+        && let Err(status) = admission::admit(cx, waits_through_outages(&op)).await
     {
         return OpReply::failed(op.number(), status);
     }
@@ -78,12 +78,13 @@ pub async fn run(cx: &mut Context<'_>, op: Op) -> OpReply {
     reply
 }
 
+/// Every waiting call has room for the largest of these futures, so the largest are boxed.
 async fn run_op(cx: &mut Context<'_>, op: Op) -> OpReply {
     match op {
         Op::Access(args) => OpReply::Access(ops::access::run(cx, &args).await),
         Op::Close(args) => OpReply::Close(ops::close::run(cx, &args).await),
         Op::Commit(args) => OpReply::Commit(ops::commit::run(cx, &args).await),
-        Op::Create(args) => OpReply::Create(ops::create::run(cx, &args).await),
+        Op::Create(args) => OpReply::Create(Box::pin(ops::create::run(cx, &args)).await),
         Op::GetAttr(args) => OpReply::GetAttr(ops::getattr::run(cx, &args).await),
         Op::GetFh(()) => OpReply::GetFh(ops::getfh::run(cx).await),
         Op::Link(args) => OpReply::Link(ops::link::run(cx, &args).await),
@@ -93,7 +94,7 @@ async fn run_op(cx: &mut Context<'_>, op: Op) -> OpReply {
         Op::Lookup(args) => OpReply::Lookup(ops::lookup::run(cx, &args).await),
         Op::LookupP(()) => OpReply::LookupP(ops::lookup::parent(cx).await),
         Op::NVerify(args) => OpReply::NVerify(ops::verify::nverify(cx, &args).await),
-        Op::Open(args) => OpReply::Open(ops::open::run(cx, args).await),
+        Op::Open(args) => OpReply::Open(Box::pin(ops::open::run(cx, args)).await),
         Op::OpenDowngrade(args) => OpReply::OpenDowngrade(ops::open_downgrade::run(cx, &args).await),
         Op::PutFh(args) => OpReply::PutFh(ops::putfh::run(cx, &args).await),
         Op::PutPubFh(()) => OpReply::PutPubFh(ops::putfh::root(cx).await),
@@ -108,7 +109,7 @@ async fn run_op(cx: &mut Context<'_>, op: Op) -> OpReply {
         Op::SaveFh(()) => OpReply::SaveFh(cx.save()),
         Op::SecInfo(args) => OpReply::SecInfo(ops::secinfo::run(cx, &args).await),
         Op::SecInfoNoName(args) => OpReply::SecInfoNoName(ops::secinfo::no_name(cx, &args).await),
-        Op::SetAttr(args) => OpReply::SetAttr(ops::setattr::run(cx, &args).await),
+        Op::SetAttr(args) => OpReply::SetAttr(Box::pin(ops::setattr::run(cx, &args)).await),
         Op::Verify(args) => OpReply::Verify(ops::verify::verify(cx, &args).await),
         Op::Write(args) => OpReply::Write(ops::write::run(cx, args).await),
         op => run_v41_op(cx, op).await,
@@ -182,6 +183,11 @@ fn uses_source(op: &Op) -> bool {
             | Op::ReadPlus(_)
             | Op::Seek(_)
     )
+}
+
+/// Whether an operation waits for its source without a limit.
+pub(super) fn waits_through_outages(op: &Op) -> bool {
+    may_mutate(op) || matches!(op, Op::Commit(_))
 }
 
 /// Whether an operation may be a mutation.
