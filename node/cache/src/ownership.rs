@@ -84,9 +84,7 @@ pub(crate) trait Ownership: Send + Sync {
     fn ring(&self) -> Option<(NodeId, Arc<Ring>)>;
 
     /// The number of nodes that own objects.
-    fn owners(&self) -> usize {
-        self.ring().map_or(1, |(_, ring)| ring.members().len())
-    }
+    fn owners(&self) -> usize;
 
     /// The source itself. No node learns of the versions in its replies, which must therefore not reach a client.
     fn source(&self) -> &Arc<dyn RemoteSource>;
@@ -155,6 +153,10 @@ impl Ownership for Standalone {
 
     fn ring(&self) -> Option<(NodeId, Arc<Ring>)> {
         None
+    }
+
+    fn owners(&self) -> usize {
+        1
     }
 
     fn source(&self) -> &Arc<dyn RemoteSource> {

@@ -407,6 +407,11 @@ impl Coherence {
         self.inner.read().rings.latest().cloned()
     }
 
+    /// The number of members of [`Coherence::ring`]. For the hit path, which must not write the ring's reference count.
+    pub fn ring_size(&self) -> Option<usize> {
+        self.inner.read().rings.latest().map(|ring| ring.members().len())
+    }
+
     /// The number of invalidations received from file owners so far.
     pub fn invalidations(&self) -> u64 {
         self.invalidations.load(Ordering::Relaxed)

@@ -65,6 +65,10 @@ impl Ownership for ClusterContext {
         Some((self.coherence().me(), self.coherence().ring()?))
     }
 
+    fn owners(&self) -> usize {
+        self.coherence().ring_size().unwrap_or(1)
+    }
+
     fn source(&self) -> &Arc<dyn RemoteSource> {
         self.source.direct()
     }

@@ -180,7 +180,9 @@ impl DirectoryCache {
             has_vanished = fresh.is_none();
             // The name of a vanished entry may lead to another object by now, so only the source can list the page.
             let Some(fresh) = fresh else { continue };
-            resolved.load_handles();
+            if want_files {
+                resolved.load_handles();
+            }
             let mut invalid = invalid.indices.into_iter().peekable();
             for entry in resolved.entries() {
                 let (index, next) = (entry.index, entry.cookie);

@@ -135,7 +135,7 @@ impl FileState {
 /// Hashes a user's credentials. The hash must be of good quality, because two users with one digest share permissions.
 pub fn digest(user: &Credentials) -> u64 {
     // Hashed in one call, because setting up a streaming hasher costs more than hashing the IDs.
-    let ids = [user.uid, user.gid].into_iter().chain(user.groups.iter().copied());
-    let ids: smallvec::SmallVec<[[u8; 4]; 20]> = ids.map(u32::to_be_bytes).collect();
+    let mut ids = SmallVec::<[[u8; 4]; 20]>::from_slice(&[user.uid.to_be_bytes(), user.gid.to_be_bytes()]);
+    user.groups.iter().for_each(|group| ids.push(group.to_be_bytes()));
     xxhash_rust::xxh3::xxh3_64(ids.as_flattened())
 }

@@ -4,6 +4,7 @@
 //! of a large file lasts as long as a delegation, whose holder opens it without a call.
 
 use std::{
+    future::ready,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -84,16 +85,16 @@ async fn pin_small_files(server: Weak<Server>, queue: mpsc::Receiver<Opened>) {
         Some((opened, queue))
     });
     let server = &server;
-    let pin = |Opened { node, user, reads, client, .. }| async move {
-        if reads {
-            node.volume().tell_access(&user, &node.file);
+    // Most files are closed by now, and need no future.
+    let still_open = due.filter(|Opened { node, user, reads, client, .. }| {
+        if *reads {
+            node.volume().tell_access(user, &node.file);
         }
         let is_open = |server: Arc<Server>, client| server.files.of(node.key()).is_open_by(node.key(), client);
-        if client.is_none_or(|client| server.upgrade().is_some_and(|server| is_open(server, client))) {
-            pin_file(server, &node, &user).await;
-        }
-    };
-    due.for_each_concurrent(CONCURRENT_MAX, pin).await;
+        ready(client.is_none_or(|client| server.upgrade().is_some_and(|server| is_open(server, client))))
+    });
+    let pin = |Opened { node, user, .. }| async move { pin_file(server, &node, &user).await };
+    still_open.for_each_concurrent(CONCURRENT_MAX, pin).await;
 }
 
 /// Pins a file. Concurrent opens share one OPEN at the source.

@@ -111,7 +111,7 @@ pub(super) fn access_now(
 /// Returns a file's attributes if that needs no waiting.
 pub fn attributes_cached(cx: &Context<'_>, node: &ExportObject) -> Option<Result<FileAttributes, SourceError>> {
     match registry_key(cx, node) {
-        _ if has_local_writer(cx, node.key()) => None,
+        _ if cx.server.files.has_write_delegations() && has_local_writer(cx, node.key()) => None,
         Some((registry, file)) if registry.is_written(file, caller_id(cx)) => None,
         // Require valid cached attributes. Those just fetched from the source may lack a holder's dirty data.
         Some(_) => node.attributes_now(),
