@@ -164,6 +164,24 @@ async fn invalid_certificate_is_refused() {
     encrypted(&running, "a", authority.client(None)).await.unwrap();
 }
 
+/// A client sends its first call before it reads the alert, and Linux would report a RST as EPIPE, not as EACCES.
+#[tokio::test]
+async fn rejected_client_gets_the_alert_after_it_has_sent_data() {
+    let (lab, authority, other_ca) = (Lab::default(), Authority::new(), Authority::new());
+    let running = lab.start().await;
+    encryption::enable(&running.server, &authority.files("localhost", false)).unwrap();
+    // Both CAs have the same name, so the signature is what fails.
+    for (issuer, is_expired, alert) in [(&authority, true, "CertificateExpired"), (&other_ca, false, "DecryptError")] {
+        let (tcp, name) = (TcpStream::connect(running.address).await.unwrap(), "localhost".try_into().unwrap());
+        let config = authority.client(Some((issuer, "a", is_expired)));
+        let mut tls = forebay_node::client::encrypted::upgrade(tcp, (100_003, 4), config, name).await.unwrap();
+        // More than the sockets buffer, so the node has rejected the certificate before this ends.
+        tls.get_mut().0.write_all(&vec![0; 16 << 20]).await.unwrap();
+        let error = tls.read_u8().await.unwrap_err().to_string();
+        assert!(error.contains(alert), "{error}");
+    }
+}
+
 /// Invalid data in place of a TLS handshake closes only its own connection.
 #[tokio::test]
 async fn invalid_handshake_closes_connection() {

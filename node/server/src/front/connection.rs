@@ -114,7 +114,8 @@ pub async fn serve(server: Arc<Server>, stream: TcpStream, peer: std::net::Socke
         }
     }
     let Connection { running, stream, intake, .. } = connection;
-    drop((stream, intake));
+    drop(intake);
+    drain.run_until_cancelled(stream.close()).await;
     server.metrics.connections.decrement(1.0);
     // Finish the running calls so that their replies are cached. The client will retransmit them on another connection,
     // and they must not be executed twice.

@@ -7,6 +7,7 @@ use std::{
     io::{self, IoSlice},
     os::fd::AsFd,
     sync::Arc,
+    time::Duration,
 };
 
 use bytes::{Buf, BytesMut};
@@ -17,7 +18,10 @@ use rustls::{
     server::UnbufferedServerConnection,
     unbuffered::{ConnectionState, EncodeError, UnbufferedStatus},
 };
-use tokio::{io::Interest, net::TcpStream};
+use tokio::{
+    io::{AsyncWriteExt as _, Interest},
+    net::TcpStream,
+};
 
 use super::READ_BYTES;
 use crate::kernel_tls::{self, Kernel, RECORDS_MAX};
@@ -30,6 +34,8 @@ const RECORD_BYTES: usize = 16 << 10;
 const RECORD_OVERHEAD: usize = 22;
 /// The initial buffer for a handshake message, enough for typical certificates.
 const HANDSHAKE_BYTES: usize = 4 << 10;
+/// How long a client has to read the alert of a failed handshake and close its side.
+const ALERT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct Stream {
@@ -47,7 +53,7 @@ impl Stream {
     /// Makes the drop send a RST, even though the local address has been removed.
     pub(super) fn reset_on_drop(&self) -> io::Result<()> {
         let socket = socket2::SockRef::from(&self.tcp);
-        socket.set_linger(Some(std::time::Duration::ZERO))?;
+        socket.set_linger(Some(Duration::ZERO))?;
         socket.set_ip_transparent_v4(true)
     }
 
@@ -67,6 +73,22 @@ impl Stream {
             is_user_space,
         }));
         Ok(())
+    }
+
+    /// Closes the connection. After a failed handshake it first waits for the client to close: in TLS 1.3 a client sends
+    /// its first call before it learns of a rejection, and the RST for that call would hide the alert.
+    pub(super) async fn close(self) {
+        if self.is_established() {
+            return;
+        }
+        let mut tcp = self.tcp;
+        let discard = async {
+            tcp.shutdown().await?;
+            tokio::io::copy(&mut tcp, &mut tokio::io::sink()).await
+        };
+        if tokio::time::timeout(ALERT_TIMEOUT, discard).await.is_err() {
+            let _ = socket2::SockRef::from(&tcp).set_linger(Some(Duration::ZERO));
+        }
     }
 
     /// Switches to kernel TLS if that is possible and no partial input or unsent output is buffered. Returns whether it
