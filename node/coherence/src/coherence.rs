@@ -271,10 +271,7 @@ impl Coherence {
         let now = self.now();
         let inner = self.inner.read();
         match inner.route(self.me, key) {
-            Route::Mine => {
-                inner.owner.can_serve(key, now)
-                    && inner.rings.owned_since(self.me, key).is_some_and(|at| requested_at >= at)
-            }
+            Route::Mine => inner.owner.can_serve(key, now) && inner.rings.has_owned_since(self.me, key, requested_at),
             Route::At(_) => grant != 0 && inner.holder.valid_grant(key, now) == Some(grant),
             Route::Nobody => false,
         }

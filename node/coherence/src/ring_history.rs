@@ -24,8 +24,8 @@ pub(crate) const REGISTRY_REPLICAS: usize = 3;
 pub(crate) fn replicas(ring: &Placement, file: FileKey) -> impl Iterator<Item = NodeId> {
     std::iter::once(ring.file_owner(file)).chain(ring.successors(file).take(REGISTRY_REPLICAS - 1))
 }
-/// Number of rings in the history of file ownership.
-const HISTORY_MAX: usize = 4;
+/// Number of rings in the history of file ownership: all that are in memory anyway.
+const HISTORY_MAX: usize = FORMER_MAX + 1;
 
 /// The current ring or a former one.
 #[derive(Clone, Debug)]
@@ -131,8 +131,18 @@ impl RingHistory {
     /// Returns since when `me` has been the only possible owner of an object. Attributes requested earlier may be
     /// stale.
     pub fn owned_since(&self, me: NodeId, key: FileKey) -> Option<Instant> {
-        let owned = self.history.iter().rev().take_while(|entry| entry.ring.file_owner(key) == me);
-        owned.filter_map(|entry| entry.converged_at).min()
+        self.convergences_as_owner(me, key).min()
+    }
+
+    /// Whether [`RingHistory::owned_since`] is no later than `time`. The current ring usually decides that.
+    pub(crate) fn has_owned_since(&self, me: NodeId, key: FileKey, time: Instant) -> bool {
+        self.convergences_as_owner(me, key).any(|at| at <= time)
+    }
+
+    /// When the rings converged in which `me` has owned an object without a break, newest first.
+    fn convergences_as_owner(&self, me: NodeId, key: FileKey) -> impl Iterator<Item = Instant> {
+        let owned = self.history.iter().rev().take_while(move |entry| entry.ring.file_owner(key) == me);
+        owned.filter_map(|entry| entry.converged_at)
     }
 
     /// The owners of a stripe in former rings, newest first, possibly with duplicates.
@@ -225,6 +235,16 @@ mod tests {
         assert!(owned.len() > 20 && owned.len() < 100, "a quarter");
         assert!(owned.iter().all(|file| rings.owned_since(ME, **file) == Some(started)));
         assert_eq!(rings.former_owners(files[0], Stripe(0)).count(), 3, "each former owner is queried for data");
+    }
+
+    #[test]
+    fn unmoved_files_stay_valid_while_eight_nodes_join_at_once() {
+        let (rings, _, started) = after_joins(8);
+        for file in (0..FILES).map(|fileid| FileKey { fsid: 1, fileid }) {
+            assert_eq!(rings.has_owned_since(ME, file, started), rings.owner_of(file) == Some(ME));
+            assert!(!rings.has_owned_since(ME, file, started - std::time::Duration::from_nanos(1)));
+            assert!(rings.replicas_since_converged(file).is_some());
+        }
     }
 
     #[test]
