@@ -311,6 +311,9 @@ impl Node {
             tracing::error!(%error, "the NFS listener failed");
         }
         if let Some(cluster) = &self.cluster {
+            if !cluster.is_last() {
+                self.network.fence_self().await;
+            }
             cluster.announce_departure().await;
         }
         self.tasks.stop().await;

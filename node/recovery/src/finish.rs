@@ -22,6 +22,8 @@ impl Recovery {
             return tracing::warn!("no final backup, because the upgrade is not finalised");
         }
         tracing::info!("writing the final backup");
+        // A node that became the last one only while it departed has ended its sessions.
+        self.places.close().await;
         match self.finish(key, search).await {
             Ok(to) => tracing::info!(to, "final backup written; new nodes will continue from it"),
             Err(error) => {

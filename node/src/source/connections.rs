@@ -195,6 +195,12 @@ impl Connections {
         Ok(())
     }
 
+    /// Fences this node at all NFSv4 servers to which it is connected.
+    pub(super) async fn fence_self(&self) {
+        let all: Vec<_> = self.nfs4.lock().iter().filter_map(|entry| entry.connection.upgrade()).collect();
+        futures_util::future::join_all(all.iter().map(|connection| connection.fence_self())).await;
+    }
+
     /// The connection to a server that may accept no other, as Amazon's efs-proxy does.
     fn sole_connection(&self, server: &Server, options: &NetworkOptions) -> Option<Arc<Nfs4Connection>> {
         let wanted = ((server.host.clone(), server.port), connection_options(options));

@@ -528,6 +528,13 @@ impl RemoteSources {
             cache.close().await;
         }
     }
+
+    /// Fences this node before it departs. Otherwise all survivors would compete to do so, while their mutations wait.
+    pub(crate) async fn fence_self(&self) {
+        if tokio::time::timeout(CLOSE_TIMEOUT, self.connections.fence_self()).await.is_err() {
+            tracing::warn!("timed out ending the sessions with the sources; the other nodes will fence this one");
+        }
+    }
 }
 
 #[async_trait::async_trait]

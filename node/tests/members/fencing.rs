@@ -18,7 +18,7 @@ use tokio::time::sleep;
 
 use crate::{
     common::{HANG_TIMEOUT, credential, eventually, nfs3_client::Client, ops, run_retrying},
-    farm::Farm,
+    farm::{Farm, done},
 };
 
 /// A network path to the source that holds back the first connection on which each marker is sent.
@@ -133,4 +133,36 @@ async fn write_of_a_failed_node_does_not_overwrite_later_writes() {
     assert_eq!(at_source, names.map(|file| text(file, 3)));
     // The node serves mutations again.
     write4(&farm.client(0, "b").await, "/over4", "a4", &text("a4", 4)).await;
+}
+
+/// The survivors' mutations wait for fencing, which is a mere probe if the source no longer knows the node.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn drained_node_has_left_its_sources_before_it_departs() {
+    let mut farm = Farm::new(3);
+    let link = Link::to(&[farm.source_address()]).unwrap();
+    let export = [format!("--export=/far=nfs://{}/tree,no_root_squash", link.address)];
+    (0..3).for_each(|node| farm.start_with(node, &export));
+    farm.wait_for_ring();
+    farm.wait_for_voters();
+    let (session, leaver) = (farm.client(0, "a").await, farm.members(0).unwrap().me);
+    for file in 0..100 {
+        done(&session, ops::at_then("/far", [ops::create("o", &format!("file{file}"), ops::BOTH)])).await;
+    }
+    link.shape_replies(Duration::from_millis(50), 0);
+    let mut node = farm.nodes[0].take().unwrap();
+    let count = |operation: &str| {
+        let name = format!("forebay_nfs_operation_seconds_count{{operation=\"{operation}\"}} ");
+        farm.source_metrics().lines().find_map(|line| line.strip_prefix(&name)?.parse().ok()).unwrap_or(0)
+    };
+    let destroyed = count("DESTROY_CLIENTID");
+    let draining = tokio::task::spawn_blocking(move || node.terminate());
+    let has_departed =
+        || farm.members(1).is_some_and(|it| it.nodes.iter().any(|it| it.node == leaver && it.state == "lost"));
+    farm.wait("the departure", has_departed);
+    assert_eq!(count("DESTROY_CLIENTID"), destroyed + 2, "the node was a client at two addresses");
+    draining.await.unwrap();
+    for survivor in [1, 2] {
+        write4(&farm.client(survivor, &format!("at {survivor}")).await, "/far", "file0", "text").await;
+    }
+    assert_eq!(count("DESTROY_CLIENTID"), destroyed + 2, "no survivor had to fence it");
 }

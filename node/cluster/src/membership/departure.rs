@@ -97,7 +97,8 @@ impl Cluster {
 
     async fn set_state(&self, state: NodeState) -> bool {
         let command = Command::SetNodeState { node: self.me, epoch: self.epoch, state };
-        matches!(timeout(LEAVE_TIMEOUT, self.plane.propose(command)).await, Ok(Ok(_)))
+        // Leadership moves while nodes drain, which can fail a proposal.
+        timeout(LEAVE_TIMEOUT, propose(&self.plane, command)).await.is_ok()
     }
 
     /// Announces this node's shutdown, so that peers stop contacting it before its lease expires. The node must no

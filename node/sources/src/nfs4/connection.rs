@@ -69,14 +69,19 @@ impl Nfs4Connection {
             let _ = timeout(CLOSE_TIMEOUT, task).await;
         }
     }
-}
 
-impl Drop for Nfs4Connection {
-    fn drop(&mut self) {
+    /// Stops the background tasks and closes the TCP connections, without telling the server.
+    pub(super) fn abort(&self) {
         self.engine.shutdown();
         let session = self.engine.session.borrow().clone();
         if let Some(session) = session {
             self.engine.mark_lost(&session);
         }
+    }
+}
+
+impl Drop for Nfs4Connection {
+    fn drop(&mut self) {
+        self.abort();
     }
 }

@@ -4,7 +4,7 @@
 //! restart of the client and destroys its sessions (RFC 8881 §18.35.4, case 5), so a call that is still in the network
 //! is rejected. The failed node creates a new session if it comes back.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use forebay_proto::{
     nfs4::{
@@ -29,6 +29,7 @@ use crate::{counters::SourceCounters, rpc::link::Link};
 
 /// Every server that has sessions accepts this minor version, and client records do not depend on it.
 const MINOR_VERSION: u32 = 1;
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Destroys the state of the clients named by `owners`, over a connection of its own. `options.owner` is not used.
 ///
@@ -54,6 +55,19 @@ impl Nfs4Connection {
     ) -> Result<(), SourceError> {
         let link = self.engine.links().pop().ok_or(SourceError::Unavailable)?;
         fence_on(&Engine::detached(options, counters), &link, owners).await
+    }
+
+    /// Ends the connection and fences its own client, in a time that does not depend on the number of opens. Calls then
+    /// fail with `Unavailable`. Retries for as long as the source is unavailable, unless it was down already.
+    pub async fn fence_self(&self) {
+        let was_down = self.engine.is_down();
+        self.abort();
+        let mut options = self.engine.options.clone();
+        options.verifier = options.verifier.map(|byte| !byte);
+        let (owners, counters) = ([options.owner.clone()], &self.engine.counters);
+        while !was_down && fence(options.clone(), &owners, counters.clone()).await == Err(SourceError::Unavailable) {
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
     }
 }
 
