@@ -70,6 +70,7 @@ impl Stream {
             end: 0,
             records: 0,
             peer_closed: false,
+            is_rejected: false,
             is_user_space,
         }));
         Ok(())
@@ -78,7 +79,7 @@ impl Stream {
     /// Closes the connection. After a failed handshake it first waits for the client to close: in TLS 1.3 a client sends
     /// its first call before it learns of a rejection, and the RST for that call would hide the alert.
     pub(super) async fn close(self) {
-        if self.is_established() {
+        if !self.tls.as_ref().is_some_and(|tls| tls.is_rejected) {
             return;
         }
         let mut tcp = self.tcp;
@@ -222,6 +223,8 @@ struct Tls {
     records: u64,
     /// The client has sent `close_notify`.
     peer_closed: bool,
+    /// The handshake has failed.
+    is_rejected: bool,
     /// The connection does not switch to kernel TLS.
     is_user_space: bool,
 }
@@ -277,6 +280,7 @@ impl Tls {
                 Ok(_) => proceed = false,
                 Err(error) => {
                     self.input.advance(discard);
+                    self.is_rejected = self.session.is_handshaking();
                     self.queue_alert();
                     return Err(invalid_data(error));
                 }
