@@ -311,8 +311,9 @@ impl Node {
             tracing::error!(%error, "the NFS listener failed");
         }
         if let Some(cluster) = &self.cluster {
-            if !cluster.is_last() {
-                self.network.fence_self().await;
+            // The only voter is the last to exit, and needs its sources for the final backup.
+            if cluster.plane.group().status().voters.iter().ne([&cluster.me.0]) {
+                self.network.fence_self(deadline + LEAVE_TIME_MIN).await;
             }
             cluster.announce_departure().await;
         }

@@ -530,8 +530,9 @@ impl RemoteSources {
     }
 
     /// Fences this node before it departs. Otherwise all survivors would compete to do so, while their mutations wait.
-    pub(crate) async fn fence_self(&self) {
-        if tokio::time::timeout(CLOSE_TIMEOUT, self.connections.fence_self()).await.is_err() {
+    pub(crate) async fn fence_self(&self, deadline: tokio::time::Instant) {
+        let deadline = deadline.min(tokio::time::Instant::now() + CLOSE_TIMEOUT);
+        if tokio::time::timeout_at(deadline, self.connections.fence_self()).await.is_err() {
             tracing::warn!("timed out ending the sessions with the sources; the other nodes will fence this one");
         }
     }
