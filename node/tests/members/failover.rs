@@ -119,15 +119,30 @@ async fn relay_link_is_closed_with_its_node_although_the_client_stays_connected(
     let connection = Connection::connect(farm.nfs(1), options(&farm, 0, "a").credential).await.unwrap();
     let args = SequenceArgs { session: session.id, sequence: 1, slot: 60, highest_slot: 63, cache_this: false };
     assert_eq!(connection.compound(2, &[Op::Sequence(args)]).await.unwrap().0, Status::Ok);
-    let home = farm.nfs(0).to_string();
-    let has_link = || {
-        let sockets = std::process::Command::new("ss").args(["-Htnp", "dst", &home]).output().unwrap().stdout;
-        String::from_utf8_lossy(&sockets).contains("\"forebay\"")
-    };
-    assert!(has_link());
+    assert!(has_relay_link(&farm, 0));
     farm.kill(0);
-    farm.wait("the link is closed", || !has_link());
+    farm.wait("the link is closed", || !has_relay_link(&farm, 0));
     drop(connection);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn relay_link_to_a_former_home_is_closed_once_the_client_has_a_session_here() {
+    let farm = three_nodes(&["--rebalance=off".into()]);
+    let (former, options) = (farm.client(0, "a").await, options(&farm, 1, "a"));
+    let args = SequenceArgs { session: former.id, sequence: 1, slot: 60, highest_slot: 63, cache_this: false };
+    former.close().await.unwrap();
+    let connection = Connection::connect(farm.nfs(1), options.credential.clone()).await.unwrap();
+    assert_eq!(connection.compound(2, &[Op::Sequence(args)]).await.unwrap().0, Status::BadSession);
+    assert!(has_relay_link(&farm, 0));
+    // A new name, because the second node may not have learnt yet that the old one has no home.
+    let session = Session::over(connection, &SessionOptions { owner: "b".into(), ..options }).await.unwrap();
+    farm.wait("the link is closed", || !has_relay_link(&farm, 0));
+    assert_eq!(status_or_gone(&session).await, Some(Status::Ok));
+}
+
+fn has_relay_link(farm: &Farm, to: usize) -> bool {
+    let sockets = std::process::Command::new("ss").args(["-Htnp", "dst", &farm.nfs(to).to_string()]).output().unwrap();
+    String::from_utf8_lossy(&sockets.stdout).contains("\"forebay\"")
 }
 
 /// In a Spot wave, draining nodes stay in the ring until their own clients have left.

@@ -212,8 +212,13 @@ impl Relay {
 
     /// Records that a client has used a session on this connection.
     pub fn set_client(&self, client: &Arc<ClientShared>) {
-        if self.clientid.swap(client.id.0, Ordering::Relaxed) != client.id.0 {
-            *self.client.lock() = Some(client.clone());
+        if self.clientid.swap(client.id.0, Ordering::Relaxed) == client.id.0 {
+            return;
+        }
+        let is_first = self.client.lock().replace(client.clone()).is_none();
+        // A client that has migrated here tried its old session first. Calls in flight keep their links until they end.
+        if is_first && let Ok(mut links) = self.links.try_lock() {
+            links.clear();
         }
     }
 
