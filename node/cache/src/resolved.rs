@@ -168,16 +168,19 @@ impl ResolvedPage {
     }
 
     pub fn entries(&self) -> impl Iterator<Item = ResolvedEntry<'_>> {
-        (0..self.objects.len()).map(|at| {
-            let (index, page) = (self.from + at, &self.page);
-            let CachedDirEntry { cookie, name_end, .. } = page.entries[index];
-            ResolvedEntry {
-                index,
-                cookie,
-                name: page.names.slice(page.name_start(index)..name_end as usize),
-                object: self.objects[at].as_ref().map_err(|error| *error),
-                reply_attributes: self.reply_attributes.get(at).and_then(Option::as_ref),
-            }
-        })
+        (0..self.objects.len()).map(
+            #[inline(always)]
+            |at| {
+                let (index, page) = (self.from + at, &self.page);
+                let CachedDirEntry { cookie, name_end, .. } = page.entries[index];
+                ResolvedEntry {
+                    index,
+                    cookie,
+                    name: page.names.slice(page.name_start(index)..name_end as usize),
+                    object: self.objects[at].as_ref().map_err(|error| *error),
+                    reply_attributes: self.reply_attributes.get(at).and_then(Option::as_ref),
+                }
+            },
+        )
     }
 }

@@ -72,7 +72,9 @@ impl Histogram {
         let index = BOUNDS_US.iter().position(|bound| ns <= bound * 1000).unwrap_or(BOUNDS_US.len());
         let shard = own(&self.0);
         shard.buckets[index].fetch_add(1, Ordering::Relaxed);
-        shard.sum_ns.fetch_add(ns, Ordering::Relaxed);
+        if ns > 0 {
+            shard.sum_ns.fetch_add(ns, Ordering::Relaxed);
+        }
     }
 
     fn sum(&self, field: impl Fn(&Shard) -> &AtomicU64) -> u64 {

@@ -27,6 +27,15 @@ impl SourceHandle {
         Some(handle)
     }
 
+    /// As [`SourceHandle::new`], in place.
+    #[inline]
+    pub fn set(&mut self, bytes: &[u8]) -> Option<()> {
+        self.len = u8::try_from(bytes.len()).ok().filter(|_| bytes.len() <= SOURCE_HANDLE_MAX)?;
+        self.bytes.fill(0);
+        self.bytes[..bytes.len()].copy_from_slice(bytes);
+        Some(())
+    }
+
     /// The bytes as the source gave them.
     #[inline]
     pub fn as_bytes(&self) -> &[u8] {

@@ -4,15 +4,16 @@ mod lookup;
 mod speculation;
 
 use std::{
+    ops::ControlFlow,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use forebay_vfs::{
-    Credentials, DirectoryEntry, EntryObject, FileAttributes, FileKind, SourceError,
+    Credentials, DirectoryEntry, EntryObject, FileAttributes, FileKind, ObjectId, SourceError, SourceHandle,
     remote::{LookupOptions, LookupTarget, Page, Purpose, RequestContext},
-    volume::{EntrySink, ListLimits, Object},
+    volume::{EntrySink, ListLimits},
 };
 
 pub(crate) use self::{
@@ -191,7 +192,7 @@ impl DirectoryCache {
                     true => EntryValidity::Validated,
                     false => EntryValidity::Unchecked { is_fresh, fresh: &fresh },
                 };
-                if taken == max || sink(self.entry(entry, want_files, validity)).is_break() {
+                if taken == max || self.list_entry(entry, want_files, validity, sink).is_break() {
                     self.cache_rest(dir, (version_id.filter(|_| is_shareable), cookie), &resolved, index);
                     return Ok(false);
                 }
@@ -212,7 +213,9 @@ impl DirectoryCache {
     fn list_removed(&self, page: &ResolvedPage, want_files: bool, sink: EntrySink<'_>) -> Result<bool, SourceError> {
         let is_complete = page.rest().is_none()
             && page.page.eof
-            && page.entries().all(|entry| sink(self.entry(entry, want_files, EntryValidity::Invalid)).is_continue());
+            && page
+                .entries()
+                .all(|entry| self.list_entry(entry, want_files, EntryValidity::Invalid, sink).is_continue());
         if is_complete { Ok(true) } else { Err(SourceError::Stale) }
     }
 
@@ -475,29 +478,34 @@ impl DirectoryCache {
         resolved
     }
 
-    /// Builds a directory entry with the current attributes of its object.
+    /// Passes a directory entry to `sink`, with the current attributes of its object.
     #[inline(always)]
-    fn entry(
+    fn list_entry(
         &self,
         entry: ResolvedEntry<'_>,
         want_files: bool,
         validity: EntryValidity<'_>,
-    ) -> DirectoryEntry<Arc<dyn Object>> {
+        sink: EntrySink<'_>,
+    ) -> ControlFlow<()> {
         let (cookie, name) = (entry.cookie, entry.name);
         let file = match entry.object {
             Ok(file) => file,
             Err(error) => {
-                return DirectoryEntry { cookie, name, fileid: 0, kind: None, file: want_files.then_some(Err(error)) };
+                return sink(DirectoryEntry {
+                    cookie,
+                    name,
+                    fileid: 0,
+                    kind: None,
+                    file: want_files.then_some(Err(error)),
+                });
             }
         };
         let (state, kind) = (file.state(), Some(file.kind()));
         let fileid = state.attributes.mounted_on_fileid;
-        if !want_files {
-            return DirectoryEntry { cookie, name, fileid, kind, file: None };
-        }
         let is_valid = !state.gone && !self.attributes.is_expired(&state);
         // Without attributes the name is still listed, and the client requests them separately.
         let attributes = match validity {
+            _ if !want_files => None,
             EntryValidity::Invalid => None,
             EntryValidity::Validated if is_valid => Some(&state.attributes),
             _ if is_valid && self.attributes.is_coherent(file, &state) => Some(&state.attributes),
@@ -507,17 +515,21 @@ impl DirectoryCache {
             EntryValidity::Validated => None,
         };
         let Some(attributes) = attributes else {
-            return DirectoryEntry { cookie, name, fileid, kind, file: Some(Err(SourceError::Unavailable)) };
+            drop(state);
+            let file = want_files.then_some(Err(SourceError::Unavailable));
+            return sink(DirectoryEntry { cookie, name, fileid, kind, file });
         };
-        let change = self.attributes.client_change(&state, attributes.change);
-        // One expression, because each move of these values is a call of `memcpy`.
-        DirectoryEntry {
-            cookie,
-            name,
-            fileid,
-            kind,
-            file: Some(Ok(EntryObject::Told { id: file.id(), attributes: FileAttributes { change, ..*attributes } })),
+        let attributes =
+            FileAttributes { change: self.attributes.client_change(&state, attributes.change), ..*attributes };
+        drop(state);
+        // The handle is filled in last, because each move of it is a call of `memcpy`.
+        let id = ObjectId { fsid: file.fsid(), handle: SourceHandle::new(&[]).expect("an empty handle fits") };
+        let mut entry =
+            DirectoryEntry { cookie, name, fileid, kind, file: Some(Ok(EntryObject::Told { id, attributes })) };
+        if let Some(Ok(EntryObject::Told { id, .. })) = &mut entry.file {
+            id.handle.set(file.handle_bytes()).expect("the bytes came from a valid handle");
         }
+        sink(entry)
     }
 }
 

@@ -314,23 +314,26 @@ impl Export {
     /// The credentials with which the caller's operations run.
     pub fn credentials(&self, caller: &Caller) -> Credentials {
         let options = &self.options;
-        let anonymous =
-            || Credentials { uid: options.anonymous_uid, gid: options.anonymous_gid, groups: Arc::from([]) };
+        let anonymous = || Credentials {
+            uid: options.anonymous_uid,
+            gid: options.anonymous_gid,
+            groups: group_list([].into_iter()),
+        };
         let Some((uid, gid, sent_groups)) = caller.credential.user() else { return anonymous() };
         // The primary group is always the client's, so that `newgrp` works there.
         let looked_up = caller.groups.as_ref().filter(|_| options.looks_up_groups);
         match options.squash {
             Squash::All => anonymous(),
             Squash::None => {
-                let groups = looked_up.cloned().unwrap_or_else(|| Arc::from(sent_groups));
+                let groups = looked_up.cloned().unwrap_or_else(|| group_list(sent_groups.iter().copied()));
                 Credentials { uid, gid, groups }
             }
             Squash::Root => {
                 let group = |gid: u32| if gid == 0 { options.anonymous_gid } else { gid };
                 let groups = match looked_up {
                     Some(all) if !all.contains(&0) => all.clone(),
-                    Some(all) => all.iter().copied().map(group).collect(),
-                    None => sent_groups.iter().copied().map(group).collect(),
+                    Some(all) => group_list(all.iter().copied().map(group)),
+                    None => group_list(sent_groups.iter().copied().map(group)),
                 };
                 let uid = if uid == 0 { options.anonymous_uid } else { uid };
                 Credentials { uid, gid: group(gid), groups }
@@ -342,6 +345,17 @@ impl Export {
     pub fn writable(&self) -> Result<(), Status> {
         if self.options.read_only { Err(Status::Rofs) } else { Ok(()) }
     }
+}
+
+/// Collects groups. Each operation of a COMPOUND needs the same list, so the thread's last one is reused.
+fn group_list(groups: impl Iterator<Item = u32> + Clone) -> Arc<[u32]> {
+    thread_local!(static LAST: std::cell::RefCell<Arc<[u32]>> = std::cell::RefCell::new(Arc::from([])));
+    LAST.with_borrow_mut(|last| {
+        if !groups.clone().eq(last.iter().copied()) {
+            *last = groups.collect();
+        }
+        last.clone()
+    })
 }
 
 fn server_digest(url: &str) -> u64 {

@@ -6,10 +6,7 @@
 use bytes::{BufMut, Bytes};
 use forebay_proto::{
     limits::FILEHANDLE_MAX,
-    nfs4::{
-        Attr, Attributes, Bitmap, Fattr, Status,
-        attr::{KNOWS_REMOVED, digits},
-    },
+    nfs4::{Attr, Attributes, Bitmap, Fattr, Status, attr::KNOWS_REMOVED},
     xdr::Opaque,
 };
 use forebay_vfs::{FileAttributes, ObjectId, SpaceAttributes};
@@ -92,13 +89,16 @@ impl<'a> AttrEncoder<'a> {
     }
 
     /// As [`attributes::of_entry`].
+    #[inline(always)]
     pub fn of_entry(&mut self, fsid: u32, id: &ObjectId, attrs: &FileAttributes) -> Result<FattrRef<'_>, Status> {
         if self.is_fast {
             self.file_system.take_if(|(last, _)| *last != fsid);
             let on = *self.file_system.get_or_insert_with(|| (fsid, self.namespace.tables_all_handles(fsid)));
-            let handle = self.mask.has(Attr::FileHandle).then(|| self.namespace.wire_handle_on(on, &id.handle));
-            let (handle, links, mounted_on) = (handle.transpose()?, attrs.links, attrs.mounted_on_fileid);
-            let values = Values { fsid, attrs, handle, links, mounted_on };
+            let mut values =
+                Values { fsid, attrs, handle: None, links: attrs.links, mounted_on: attrs.mounted_on_fileid };
+            if self.mask.has(Attr::FileHandle) {
+                self.namespace.write_handle(values.handle.insert(WireHandle::EMPTY), on, &id.handle)?;
+            }
             return Ok(encode(&mut self.fast, self.namespace, &values, &self.mask));
         }
         let full =
@@ -137,6 +137,7 @@ impl<'a> Values<'a> {
 }
 
 /// Encodes the available attributes of `mask` in numerical order.
+#[inline(always)]
 fn encode<'a>(
     buffer: &'a mut [u8; VALUES_BYTES],
     namespace: &Namespace,
@@ -181,10 +182,10 @@ fn encode<'a>(
         to.put_u32(*links);
     }
     if mask.has(Attr::Owner) {
-        put_opaque(to, digits(attrs.uid, &mut [0; 10]));
+        put_id(to, attrs.uid);
     }
     if mask.has(Attr::OwnerGroup) {
-        put_opaque(to, digits(attrs.gid, &mut [0; 10]));
+        put_id(to, attrs.gid);
     }
     if mask.has(Attr::RawDev) {
         to.put_u32(attrs.device.0);
@@ -209,6 +210,18 @@ fn encode<'a>(
     }
     let length = VALUES_BYTES - to.len();
     (mask, &buffer[..length])
+}
+
+/// Writes an ID as a decimal string.
+#[inline]
+fn put_id(to: &mut &mut [u8], mut id: u32) {
+    let length = id.checked_ilog10().unwrap_or(0) as usize + 1;
+    to.put_u32(length as u32);
+    to[length..length + 4].fill(0);
+    for digit in to[..length].iter_mut().rev() {
+        (*digit, id) = (b'0' + (id % 10) as u8, id / 10);
+    }
+    *to = &mut std::mem::take(to)[length.next_multiple_of(4)..];
 }
 
 #[inline]

@@ -44,6 +44,8 @@ pub struct WireHandle {
 }
 
 impl WireHandle {
+    pub(super) const EMPTY: Self = Self { length: 0, bytes: [0; WIRE_MAX] };
+
     pub fn as_bytes(&self) -> &[u8] {
         &self.bytes[..self.length]
     }
@@ -79,37 +81,41 @@ impl HandleCodec {
 
     /// Like [`HandleCodec::encode`], without an allocation.
     pub fn wire(&self, parsed: &Parsed) -> Option<WireHandle> {
-        let mut wire = WireHandle { length: 0, bytes: [0; WIRE_MAX] };
+        let mut wire = WireHandle::EMPTY;
         match parsed {
             Parsed::Pseudo(id) => wire.put(&[&[VERSION, KIND_PSEUDO], &[0; 4], &id.to_be_bytes()])?,
             Parsed::Inline(fsid, handle) => return self.inline(*fsid, handle),
             Parsed::Table(fsid, key) => wire.put(&[&[VERSION, KIND_TABLE], &fsid.to_be_bytes(), key])?,
         }
-        self.sign(wire)
+        self.sign(&mut wire).map(|()| wire)
     }
 
-    /// Encodes a [`Parsed::Inline`] without copying the source's handle. A listing has thousands of them.
-    #[inline]
+    /// Encodes a [`Parsed::Inline`] without copying the source's handle.
     pub fn inline(&self, fsid: u32, handle: &SourceHandle) -> Option<WireHandle> {
-        let mut wire = WireHandle { length: 0, bytes: [0; WIRE_MAX] };
+        let mut wire = WireHandle::EMPTY;
+        self.write_inline(&mut wire, fsid, handle).map(|()| wire)
+    }
+
+    /// As [`HandleCodec::inline`], in place. A listing has thousands of handles.
+    #[inline]
+    pub(super) fn write_inline(&self, wire: &mut WireHandle, fsid: u32, handle: &SourceHandle) -> Option<()> {
+        wire.length = 0;
         wire.put(&[&[VERSION, KIND_INLINE], &fsid.to_be_bytes(), handle.as_bytes()])?;
         self.sign(wire)
     }
 
     #[inline]
-    fn sign(&self, mut wire: WireHandle) -> Option<WireHandle> {
-        let mac = self.hasher.hash(wire.as_bytes());
-        wire.put(&[&mac.to_be_bytes()])?;
-        Some(wire)
+    fn sign(&self, wire: &mut WireHandle) -> Option<()> {
+        wire.put(&[&self.hasher.hash(wire.as_bytes()).to_be_bytes()])
     }
 
     /// Encodes a read capability for the object, issued in period `period`. Returns `None` if it does not fit.
     pub fn encode_capability(&self, parsed: &Parsed, period: u16) -> Option<FileHandle> {
         let plain = self.wire(parsed)?;
         let (header, rest) = plain.as_bytes()[..plain.length - MAC].split_at(HEADER);
-        let mut wire = WireHandle { length: 0, bytes: [0; WIRE_MAX] };
+        let mut wire = WireHandle::EMPTY;
         wire.put(&[&[VERSION, header[1] | READ_CAPABILITY], &header[2..], &period.to_be_bytes(), rest])?;
-        wire.put(&[&self.hasher.hash(wire.as_bytes()).to_be_bytes()])?;
+        self.sign(&mut wire)?;
         FileHandle::new(Bytes::copy_from_slice(wire.as_bytes()))
     }
 

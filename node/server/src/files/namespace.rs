@@ -284,21 +284,23 @@ impl Namespace {
 
     /// Like [`Namespace::file_handle`], without an allocation.
     pub fn wire_handle(&self, fsid: u32, handle: &SourceHandle) -> Result<WireHandle, Status> {
-        self.wire_handle_on((fsid, self.tables_all_handles(fsid)), handle)
+        let mut wire = WireHandle::EMPTY;
+        self.write_handle(&mut wire, (fsid, self.tables_all_handles(fsid)), handle).map(|()| wire)
     }
 
     /// Like [`Namespace::wire_handle`], with the result of [`Namespace::tables_all_handles`].
     #[inline]
-    pub(super) fn wire_handle_on(
+    pub(super) fn write_handle(
         &self,
+        wire: &mut WireHandle,
         (fsid, tables_all): (u32, bool),
         handle: &SourceHandle,
-    ) -> Result<WireHandle, Status> {
-        let wire = match tables_all || handle.as_bytes().len() > INLINE_MAX {
-            true => self.codec.wire(&Parsed::Table(fsid, self.table.key_for(fsid, handle)?)),
-            false => self.codec.inline(fsid, handle),
+    ) -> Result<(), Status> {
+        let written = match tables_all || handle.as_bytes().len() > INLINE_MAX {
+            true => self.codec.wire(&Parsed::Table(fsid, self.table.key_for(fsid, handle)?)).map(|it| *wire = it),
+            false => self.codec.write_inline(wire, fsid, handle),
         };
-        wire.ok_or(Status::ServerFault)
+        written.ok_or(Status::ServerFault)
     }
 
     /// Like [`Namespace::handle`], but returns a read capability, which data servers accept without a permission check.

@@ -4,9 +4,9 @@ use std::{ops::ControlFlow, sync::Arc};
 
 use bytes::Bytes;
 use forebay_proto::{
-    limits::RECORD_MAX,
+    limits::{COMPONENT_MAX, RECORD_MAX},
     nfs4::{
-        Attr, Attributes, Bitmap, Component, Status, Verifier,
+        Attr, Attributes, Bitmap, Status, Verifier,
         ops::readdir::{ReadDirArgs, ReadDirOk},
     },
     xdr::{Reader, Writer, Xdr},
@@ -113,8 +113,11 @@ struct Listing<'a, 'b> {
 
 impl Listing<'_, '_> {
     /// Adds an entry; `Break` if it does not fit.
-    fn push(&mut self, cookie: u64, name: Bytes, (mask, values): FattrRef<'_>) -> ControlFlow<()> {
-        let Some(name) = Component::new(name) else { return ControlFlow::Continue(()) };
+    #[inline(always)]
+    fn push(&mut self, cookie: u64, name: &[u8], (mask, values): FattrRef<'_>) -> ControlFlow<()> {
+        if name.len() > COMPONENT_MAX {
+            return ControlFlow::Continue(());
+        }
         // Following flag, cookie, name, bitmap, values: each padded to four bytes.
         let bitmap = 4 + mask.encoded_words() * 4;
         let size = 4 + 8 + 4 + name.len().next_multiple_of(4) + bitmap + 4 + values.len();
@@ -125,13 +128,13 @@ impl Listing<'_, '_> {
         (self.space_left, self.last_cookie) = (remaining, cookie);
         self.entries.u32(true.into());
         self.entries.u64(cookie);
-        self.entries.opaque(&name);
+        self.entries.opaque(name);
         mask.encode(&mut self.entries);
         self.entries.opaque(values);
         ControlFlow::Continue(())
     }
 
-    fn push_attributes(&mut self, cookie: u64, name: Bytes, attrs: &Attributes) -> ControlFlow<()> {
+    fn push_attributes(&mut self, cookie: u64, name: &[u8], attrs: &Attributes) -> ControlFlow<()> {
         let encoded = attrs.to_fattr(&self.mask);
         self.push(cookie, name, (encoded.mask, &encoded.values))
     }
@@ -164,7 +167,7 @@ impl Listing<'_, '_> {
             };
             let attrs = attrs.map(|attrs| attrs.to_fattr(&self.mask));
             let attrs = attrs.as_ref().map(|attrs| (attrs.mask, &attrs.values[..])).map_err(|status| *status);
-            if self.push_result(entry.cookie, entry.name.clone(), attrs).is_break() {
+            if self.push_result(entry.cookie, &entry.name, attrs).is_break() {
                 return false;
             }
         }
@@ -189,7 +192,7 @@ impl Listing<'_, '_> {
     }
 
     /// The entry of a mount point or a referral. It has no filehandle, so that the client looks the name up.
-    fn push_mount_point(&mut self, cookie: u64, name: Bytes, fileid: u64) -> ControlFlow<()> {
+    fn push_mount_point(&mut self, cookie: u64, name: &[u8], fileid: u64) -> ControlFlow<()> {
         let server = self.cx.server;
         let mut attrs = attributes::mounted_on(
             &server.namespace,
@@ -263,12 +266,14 @@ impl Listing<'_, '_> {
                 }
             };
             let mut sink = |entry: DirectoryEntry<Arc<dyn Object>>| match entry.file {
-                None => self.push(entry.cookie, entry.name, (empty.mask, &empty.values)),
-                Some(Err(SourceError::MOVED)) => self.push_mount_point(entry.cookie, entry.name, entry.fileid),
-                Some(_) if is_mount_point(&entry.name) => self.push_mount_point(entry.cookie, entry.name, entry.fileid),
+                None => self.push(entry.cookie, &entry.name, (empty.mask, &empty.values)),
+                Some(Err(SourceError::MOVED)) => self.push_mount_point(entry.cookie, &entry.name, entry.fileid),
+                Some(_) if is_mount_point(&entry.name) => {
+                    self.push_mount_point(entry.cookie, &entry.name, entry.fileid)
+                }
                 // The entry was removed during the listing, so skip it.
                 Some(Err(SourceError::Stale | SourceError::Errno(libc::ENOENT))) => ControlFlow::Continue(()),
-                Some(Err(error)) => self.push_result(entry.cookie, entry.name, Err(error.into())),
+                Some(Err(error)) => self.push_result(entry.cookie, &entry.name, Err(error.into())),
                 Some(Ok(EntryObject::Open(file))) => {
                     let found = index(file.fsid());
                     let attrs = found
@@ -282,7 +287,7 @@ impl Listing<'_, '_> {
                             self.check_handle(found.fsid, || found.file.handle());
                             entry
                         });
-                    self.push_result(entry.cookie, entry.name, attrs)
+                    self.push_result(entry.cookie, &entry.name, attrs)
                 }
                 Some(Ok(EntryObject::Told { ref id, attributes: ref attrs })) => {
                     if first {
@@ -301,7 +306,7 @@ impl Listing<'_, '_> {
                             self.check_handle(fsid, || id.handle);
                             entry
                         });
-                    self.push_result(entry.cookie, entry.name, attrs)
+                    self.push_result(entry.cookie, &entry.name, attrs)
                 }
             };
             let limits = ListLimits { entries: ENTRIES_MAX, bytes: space_left };
@@ -350,7 +355,8 @@ impl Listing<'_, '_> {
         }
     }
 
-    fn push_result(&mut self, cookie: u64, name: Bytes, attrs: Result<FattrRef<'_>, Status>) -> ControlFlow<()> {
+    #[inline(always)]
+    fn push_result(&mut self, cookie: u64, name: &[u8], attrs: Result<FattrRef<'_>, Status>) -> ControlFlow<()> {
         match attrs {
             Ok(attrs) => self.push(cookie, name, attrs),
             Err(Status::Stale) => ControlFlow::Continue(()),

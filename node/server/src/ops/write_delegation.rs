@@ -35,19 +35,19 @@ const STRIDE: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Whether another client of this node has a write delegation of the file.
 pub fn has_local_writer(cx: &Context<'_>, file: StateKey) -> bool {
-    local_writer(cx, file).is_some()
+    local_writer(cx, || file).is_some()
 }
 
-fn local_writer(cx: &Context<'_>, file: StateKey) -> Option<DelegationInfo> {
-    let files = &cx.server.files;
-    if files.has_write_delegations() { files.of(file).other_writer(file, caller(cx)) } else { None }
+fn local_writer(cx: &Context<'_>, key: impl FnOnce() -> StateKey) -> Option<DelegationInfo> {
+    let file = cx.server.files.has_write_delegations().then(key)?;
+    cx.server.files.of(file).other_writer(file, caller(cx))
 }
 
 /// Whether another client of any node has a write delegation of the file, according to this node's records.
 pub fn has_writer(cx: &Context<'_>, node: &ExportObject) -> bool {
     let is_delegated =
         |(registry, file): (&Arc<dyn DelegationRegistry>, cluster::FileKey)| registry.is_written(file, caller_id(cx));
-    has_local_writer(cx, node.key()) || registry_key(cx, node).is_some_and(is_delegated)
+    local_writer(cx, || node.key()).is_some() || registry_key(cx, node).is_some_and(is_delegated)
 }
 
 /// Returns the registry and the file's key in it, or `None` if no client of another node can have a write delegation.
@@ -111,7 +111,7 @@ pub(super) fn access_now(
 /// Returns a file's attributes if that needs no waiting.
 pub fn attributes_cached(cx: &Context<'_>, node: &ExportObject) -> Option<Result<FileAttributes, SourceError>> {
     match registry_key(cx, node) {
-        _ if cx.server.files.has_write_delegations() && has_local_writer(cx, node.key()) => None,
+        _ if local_writer(cx, || node.key()).is_some() => None,
         Some((registry, file)) if registry.is_written(file, caller_id(cx)) => None,
         // Require valid cached attributes. Those just fetched from the source may lack a holder's dirty data.
         Some(_) => node.attributes_now(),
@@ -121,7 +121,7 @@ pub fn attributes_cached(cx: &Context<'_>, node: &ExportObject) -> Option<Result
 
 /// Returns a file's attributes, including the changes of a write delegation's holder.
 pub async fn attributes(cx: &Context<'_>, node: &ExportObject) -> Result<FileAttributes, Status> {
-    match local_writer(cx, node.key()) {
+    match local_writer(cx, || node.key()) {
         Some(holder) => attributes_from_holder(cx, node, holder).await,
         None => node.attributes_in_call(cx.caller, flush(cx, node).await?).await,
     }
@@ -154,7 +154,7 @@ impl ListedFiles {
 
 /// Flushes other clients' write delegations before a read or write.
 pub async fn wait_for_writers(cx: &Context<'_>, node: &ExportObject, need: Need) -> Result<(), Status> {
-    if has_local_writer(cx, node.key()) {
+    if local_writer(cx, || node.key()).is_some() {
         recall_conflicting(cx, &[node.key()], need).await?;
     }
     flush(cx, node).await.map(drop)
