@@ -19,8 +19,9 @@ use rustls::{
     unbuffered::{ConnectionState, EncodeError, UnbufferedStatus},
 };
 use tokio::{
-    io::{AsyncWriteExt as _, Interest},
+    io::{Interest, copy, sink},
     net::TcpStream,
+    time::timeout,
 };
 
 use super::READ_BYTES;
@@ -34,8 +35,9 @@ const RECORD_BYTES: usize = 16 << 10;
 const RECORD_OVERHEAD: usize = 22;
 /// The initial buffer for a handshake message, enough for typical certificates.
 const HANDSHAKE_BYTES: usize = 4 << 10;
-/// How long a client has to read the alert of a failed handshake and close its side.
-const ALERT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delay of the alert for a rejected certificate, and the time that the client then has to close the connection.
+const ALERT_DELAY: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct Stream {
@@ -76,19 +78,14 @@ impl Stream {
         Ok(())
     }
 
-    /// Closes the connection. After a failed handshake it first waits for the client to close: in TLS 1.3 a client sends
-    /// its first call before it learns of a rejection, and the RST for that call would hide the alert.
+    /// Closes the connection. A client whose certificate was rejected takes the handshake for complete. Linux reports
+    /// EACCES only if the alert arrives while its first call waits, and may report an earlier close as EPIPE.
     pub(super) async fn close(self) {
-        if !self.tls.as_ref().is_some_and(|tls| tls.is_rejected) {
-            return;
-        }
-        let mut tcp = self.tcp;
-        let discard = async {
-            tcp.shutdown().await?;
-            tokio::io::copy(&mut tcp, &mut tokio::io::sink()).await
-        };
-        if tokio::time::timeout(ALERT_TIMEOUT, discard).await.is_err() {
-            let _ = socket2::SockRef::from(&tcp).set_linger(Some(Duration::ZERO));
+        let Self { mut tcp, tls, .. } = self;
+        let Some(mut tls) = tls.filter(|tls| tls.is_rejected) else { return };
+        let _ = timeout(ALERT_DELAY, copy(&mut tcp, &mut sink())).await;
+        if tls.flush(&tcp).is_ok() {
+            let _ = timeout(CLOSE_TIMEOUT, copy(&mut tcp, &mut sink())).await;
         }
     }
 
@@ -148,8 +145,8 @@ impl Stream {
             return Ok(0);
         }
         let decrypted = tls.decrypt(into);
-        // Flush even after an error, so that a rejected client gets the alert.
-        let flushed = tls.flush(&self.tcp);
+        // Flush even after an error, so that the client gets the alert.
+        let flushed = if tls.is_rejected { Ok(()) } else { tls.flush(&self.tcp) };
         match (decrypted?, flushed) {
             (_, Err(error)) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
             (0, _) if !tls.peer_closed => Err(io::ErrorKind::Interrupted.into()),
@@ -223,7 +220,7 @@ struct Tls {
     records: u64,
     /// The client has sent `close_notify`.
     peer_closed: bool,
-    /// The handshake has failed.
+    /// The client's certificate is invalid, and [`Stream::close`] sends the alert.
     is_rejected: bool,
     /// The connection does not switch to kernel TLS.
     is_user_space: bool,
@@ -280,7 +277,7 @@ impl Tls {
                 Ok(_) => proceed = false,
                 Err(error) => {
                     self.input.advance(discard);
-                    self.is_rejected = self.session.is_handshaking();
+                    self.is_rejected = matches!(error, rustls::Error::InvalidCertificate(_));
                     self.queue_alert();
                     return Err(invalid_data(error));
                 }
