@@ -49,6 +49,10 @@ const MIN_COMMAND_BYTES: usize = 1 << 10;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The time after which a snapshot is due however small the log is. Leases alone take hours to reach the thresholds.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(300);
+/// How often a snapshot that is due is considered again.
+const SNAPSHOT_RETRY: Duration = Duration::from_secs(10);
+/// No entries are kept for a follower that has been silent for this long. In a Spot fleet one has always left recently.
+const FOLLOWER_SILENCE: Duration = Duration::from_secs(30);
 
 /// An error from starting a Raft member.
 #[derive(Debug, thiserror::Error)]
@@ -336,20 +340,23 @@ impl<C: Core> Group<C> {
 }
 
 async fn trigger_snapshots<C: Core>(raft: Raft<Types, StateMachine<C>>, replica: Replica<C>, stop: CancellationToken) {
+    let mut pause = SNAPSHOT_INTERVAL;
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
             () = replica.snapshot_due() => {}
-            () = time::sleep(SNAPSHOT_INTERVAL) => {
+            () = time::sleep(pause) => {
                 let metrics = raft.metrics().borrow_watched().clone();
                 let index = |position: &Option<LogIdOf>| position.map_or(0, |position| position.index);
                 let silence = |id| Some(metrics.heartbeat.as_ref()?.get(id)?.as_ref()?.elapsed());
                 let followers = metrics.replication.iter().flatten().map(|(id, matched)| (index(matched), silence(id)));
                 if !is_purgeable(index(&metrics.last_applied), index(&metrics.purged), followers) {
+                    pause = SNAPSHOT_RETRY;
                     continue;
                 }
             }
         }
+        pause = SNAPSHOT_INTERVAL;
         if raft.trigger().snapshot().await.is_err() {
             // The Raft node has stopped and has already reported why.
             return;
@@ -362,7 +369,7 @@ async fn trigger_snapshots<C: Core>(raft: Raft<Types, StateMachine<C>>, replica:
 fn is_purgeable(applied: u64, purged: u64, mut followers: impl Iterator<Item = (u64, Option<Duration>)>) -> bool {
     let last = applied.saturating_sub(RETAINED_ENTRIES);
     last > purged
-        && followers.all(|(matched, silence)| matched >= last || silence.is_none_or(|it| it >= SNAPSHOT_INTERVAL))
+        && followers.all(|(matched, silence)| matched >= last || silence.is_none_or(|it| it >= FOLLOWER_SILENCE))
 }
 
 fn change_error(error: RaftError<Types, ClientWriteError<Types>>) -> ChangeError {
@@ -478,7 +485,7 @@ mod tests {
     #[test]
     fn periodic_snapshot_needs_entries_to_purge_that_all_live_followers_have() {
         let (applied, live) = (RETAINED_ENTRIES + 100, Some(Duration::ZERO));
-        assert!(is_purgeable(applied, 99, [(100, live), (0, None), (0, Some(SNAPSHOT_INTERVAL))].into_iter()));
+        assert!(is_purgeable(applied, 99, [(100, live), (0, None), (0, Some(Duration::from_secs(30)))].into_iter()));
         assert!(!is_purgeable(applied, 99, [(applied, live), (99, live)].into_iter()));
         assert!(!is_purgeable(applied, 100, [(applied, live)].into_iter()));
     }
