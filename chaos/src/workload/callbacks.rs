@@ -14,7 +14,7 @@ use forebay_proto::nfs4::{
     callback::{CallbackOp, CallbackReply},
 };
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 
 use crate::record::Recorder;
 
@@ -50,6 +50,8 @@ pub(crate) struct Callbacks {
     delegations: Mutex<HashMap<FileHandle, Delegation>>,
     /// Queue of delegations to return.
     returns: mpsc::UnboundedSender<DelegationReturn>,
+    /// Notified at CB_RECALL_SLOT, which Linux follows with a SEQUENCE.
+    pub slot_recall: Notify,
 }
 
 impl Callbacks {
@@ -61,10 +63,18 @@ impl Callbacks {
     ) -> (Arc<Self>, mpsc::UnboundedReceiver<DelegationReturn>) {
         let (returns, receiver) = mpsc::unbounded_channel();
         let (back_channel, layout_recalls, delegations) = (Mutex::default(), watch::Sender::new(0), Mutex::default());
-        (
-            Arc::new(Self { client, recorder, ignores_callbacks, back_channel, layout_recalls, delegations, returns }),
-            receiver,
-        )
+        let slot_recall = Notify::new();
+        let callbacks = Self {
+            client,
+            recorder,
+            ignores_callbacks,
+            back_channel,
+            layout_recalls,
+            delegations,
+            returns,
+            slot_recall,
+        };
+        (Arc::new(callbacks), receiver)
     }
 
     /// Subscribes to layout recalls.
@@ -138,7 +148,11 @@ impl Callbacks {
                 // The client has already discarded all its layouts.
                 Some(CallbackReply::LayoutRecall(Err(Status::NoMatchingLayout)))
             }
-            CallbackOp::Recall(_) if self.ignores_callbacks => None,
+            CallbackOp::Recall(_) | CallbackOp::RecallSlot(_) if self.ignores_callbacks => None,
+            CallbackOp::RecallSlot(_) => {
+                self.slot_recall.notify_one();
+                Some(CallbackReply::RecallSlot(Ok(())))
+            }
             CallbackOp::Recall(args) => {
                 let status = self.recall(&args.handle, args.stateid);
                 Some(CallbackReply::Recall(if status == Status::Ok { Ok(()) } else { Err(status) }))

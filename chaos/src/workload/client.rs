@@ -339,14 +339,16 @@ async fn return_delegations(client: Weak<Client>, mut returns: mpsc::UnboundedRe
     }
 }
 
-/// Renews the lease whenever the client is idle, until the client is dropped.
+/// Renews the lease whenever the client is idle or its slots are recalled, until the client is dropped.
 async fn renew(client: Weak<Client>) {
+    let Some((interval, callbacks)) = client.upgrade().map(|it| (it.lease / 3, it.transport.callbacks.clone())) else {
+        return;
+    };
     loop {
-        let Some(interval) = client.upgrade().map(|client| client.lease / 3) else { return };
-        tokio::time::sleep(interval).await;
+        let is_prompted = tokio::time::timeout(interval, callbacks.slot_recall.notified()).await.is_ok();
         let Some(client) = client.upgrade() else { return };
         let idle_us = client.recorder.now_us().saturating_sub(client.renewed_us.load(Ordering::Relaxed));
-        if client.is_renewing.load(Ordering::Relaxed) && idle_us >= interval.as_micros() as u64 {
+        if client.is_renewing.load(Ordering::Relaxed) && (is_prompted || idle_us >= interval.as_micros() as u64) {
             client.call_with_retry(None, Vec::new).await;
         }
     }

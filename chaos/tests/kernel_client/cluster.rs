@@ -136,6 +136,36 @@ fn delegation_recall_reaches_client_through_any_relaying_node() -> Result<()> {
     Ok(())
 }
 
+/// Linux reconnects only to send a call, and with this lease it would send none during the test.
+#[test]
+fn delegation_recall_reaches_idle_client_after_its_migration() -> Result<()> {
+    let net = Net::create()?;
+    let tree = Tree::create()?;
+    let data = tree.directory("data", 0o777)?;
+    fs::write(data.join("file"), "before\n")?;
+    let mut server = Server::start_in_cluster(&net, plain_export(&data), 300, Behind::Forebay, 0)?;
+    let balancer = net.link_to(server.nfs_address_of(0))?;
+    let boot = |role: &str, port: u16| {
+        let guest = client(&net, include_str!("../guest/idle-holder.sh")).variable("ROLE", role).variable("PORT", port);
+        guest.limit(Duration::from_secs(200)).boot(&net)
+    };
+    let mut writer = boot("writer", server.nfs_address_of(2).port())?;
+    writer.wait_for("MARK ready")?;
+    let mut reader = boot("reader", balancer.address.port())?;
+    reader.wait_for("MARK read")?;
+    ensure!(server.counter(0, "forebay_delegations{kind=\"read\"}")? == 1, "the reader has no delegation");
+    balancer.set_servers(&[server.nfs_address_of(1)]);
+    server.terminate()?;
+    writer.signal("drained")?;
+    writer.wait_for("MARK changed")?;
+    let recalled = server.counter(1, "forebay_delegations_recalled_total")?;
+    reader.signal("changed")?;
+    check_outcome("the reader", reader.wait()?)?;
+    check_outcome("the writer", writer.wait()?)?;
+    ensure!(recalled == 1, "the reader's new node has recalled {recalled} delegations");
+    Ok(())
+}
+
 /// An export is added, made read-only and removed while a kernel has the root mounted. Changes made at one node must
 /// take effect at the mounted node.
 #[test]

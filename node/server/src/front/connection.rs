@@ -200,7 +200,7 @@ impl Connection<'_> {
             let idle = self.running.is_empty() && !has_output;
             draining |= self.stream.is_exhausted();
             let migration = self.migration();
-            if idle && (draining || self.eof || migration == MigrationState::Gone) {
+            if idle && (draining || self.eof || migration == MigrationState::Gone && self.callback_queue.is_empty()) {
                 return Ok(());
             }
             if self.busy_since.is_some_and(|began| began.elapsed() > YIELD_AFTER) {

@@ -6,8 +6,11 @@ use forebay_meta::{
     Command, MetadataError, Reply,
     state::{ClientRecord, Home},
 };
-use forebay_proto::nfs4::ClientId;
-use futures_util::future::join_all;
+use forebay_proto::nfs4::{
+    ClientId,
+    callback::{CallbackOp, CbRecallSlotArgs},
+};
+use futures_util::{FutureExt as _, future::join_all};
 
 use super::{Failover, Server};
 use crate::{
@@ -198,6 +201,7 @@ impl Server {
             return false;
         }
         shared.set_migration(MigrationState::Leaving);
+        self.prompt_holder(client);
         let quiesce = async {
             while self.sessions.of_client(client).iter().any(|session| session.busy(None)) {
                 tokio::time::sleep(Duration::from_millis(2)).await;
@@ -213,5 +217,18 @@ impl Server {
             shared.cancel_migration();
         }
         is_released
+    }
+
+    /// Makes a migrating client that has delegations send a call, so that it reconnects at once. It would otherwise use
+    /// them until its next lease renewal, while no recall can reach it. Linux follows any CB_RECALL_SLOT with a SEQUENCE.
+    fn prompt_holder(&self, client: ClientId) {
+        if let Some(session) = self.sessions.with_back_channel(client).filter(|_| self.files.is_holder(client)) {
+            let args = CbRecallSlotArgs { target_highest_slot: session.highest_slot() };
+            let mut callback = Box::pin(async move { session.callback_status(CallbackOp::RecallSlot(args)).await });
+            // The first poll queues the call. Its reply is read only if the client stays.
+            if (&mut callback).now_or_never().is_none() {
+                tokio::spawn(callback);
+            }
+        }
     }
 }

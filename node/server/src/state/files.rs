@@ -201,6 +201,11 @@ impl StateTable {
         self.shards.iter().flat_map(|shard| shard.lock().write_holders()).collect()
     }
 
+    /// Whether a client has any delegation.
+    pub(crate) fn is_holder(&self, client: ClientId) -> bool {
+        self.has_delegations() && self.shards.iter().any(|shard| shard.lock().delegations.is_holder(client))
+    }
+
     /// The sum of the space limits of all write delegations.
     pub fn reserved_space(&self) -> u64 {
         self.delegated.reserved_space.load(Ordering::Acquire)

@@ -170,6 +170,10 @@ impl Delegations {
         self.files.contains_key(&file)
     }
 
+    pub(super) fn is_holder(&self, client: ClientId) -> bool {
+        self.counts.contains_key(&client)
+    }
+
     fn find(&self, file: StateKey, client: ClientId, other: &Other) -> Option<&Delegation> {
         let entries = self.files.get(&file)?;
         entries.iter().find(|entry| entry.info.stateid.other == *other && entry.info.client == client)
