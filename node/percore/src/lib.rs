@@ -2,6 +2,7 @@
 //!
 //! This crate is not part of the stable interface. See `docs/decisions/0054-the-hit-path.md`.
 
+mod adder;
 mod read_mostly;
 mod sum;
 
@@ -11,6 +12,7 @@ use std::sync::{
 };
 
 pub use self::{
+    adder::{Adder, claim_shard},
     read_mostly::{ReadGuard, ReadMostly, WriteGuard},
     sum::Sum,
 };

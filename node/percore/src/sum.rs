@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicU32, AtomicU64, Ordering},
 };
 
-use crate::{Padded, own, shards};
+use crate::{Adder, Padded, shards};
 
 /// The number of additions after which a counter is sharded.
 const UNSHARDED_ADDITIONS: u32 = 16;
@@ -23,7 +23,7 @@ impl Sum {
     #[inline]
     pub fn add(&self, amount: u64) {
         match self.shards.get() {
-            Some(shards) => drop(own(shards).0.fetch_add(amount, Ordering::Relaxed)),
+            Some(shards) => Adder::of(shards).add(|shard| &shard.0, amount),
             None => self.add_unsharded(amount),
         }
     }

@@ -189,6 +189,8 @@ fn runtime(has_local_source: bool) -> anyhow::Result<tokio::runtime::Runtime> {
     Ok(tokio::runtime::Builder::new_multi_thread()
         .worker_threads(workers)
         .thread_name("forebay")
+        // Unlike `on_thread_start`, this does not run on the threads for blocking work.
+        .on_thread_unpark(forebay_percore::claim_shard)
         // Without optimisation, an OPEN that reaches the source needs about half of this.
         .thread_stack_size(2 << 20)
         .enable_all()

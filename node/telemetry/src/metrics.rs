@@ -1,4 +1,4 @@
-//! Latency histograms, and counters and gauges that can be read back. An update costs one or two atomic additions.
+//! Latency histograms, and counters and gauges that can be read back. An update costs one or two additions.
 //!
 //! Histograms are built here and exported by [`Histogram::render`], because those of the `metrics` crate store every
 //! sample until the next drain; see `docs/decisions/0003-histograms.md`.
@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use forebay_percore::{Sum, own, shards};
+use forebay_percore::{Adder, Sum, shards};
 use metrics::{Counter, Gauge};
 
 #[doc(hidden)]
@@ -70,11 +70,9 @@ impl Histogram {
     pub fn record(&self, time: Duration) {
         let ns = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         let index = BOUNDS_US.iter().position(|bound| ns <= bound * 1000).unwrap_or(BOUNDS_US.len());
-        let shard = own(&self.0);
-        shard.buckets[index].fetch_add(1, Ordering::Relaxed);
-        if ns > 0 {
-            shard.sum_ns.fetch_add(ns, Ordering::Relaxed);
-        }
+        let adder = Adder::of(&self.0);
+        adder.add(|shard| &shard.buckets[index], 1);
+        adder.add(|shard| &shard.sum_ns, ns);
     }
 
     fn sum(&self, field: impl Fn(&Shard) -> &AtomicU64) -> u64 {

@@ -212,9 +212,10 @@ impl Relay {
 
     /// Records that a client has used a session on this connection.
     pub fn set_client(&self, client: &Arc<ClientShared>) {
-        if self.clientid.swap(client.id.0, Ordering::Relaxed) == client.id.0 {
+        if self.clientid.load(Ordering::Relaxed) == client.id.0 {
             return;
         }
+        self.clientid.store(client.id.0, Ordering::Relaxed);
         let is_first = self.client.lock().replace(client.clone()).is_none();
         // A client that has migrated here tried its old session first. Calls in flight keep their links until they end.
         if is_first && let Ok(mut links) = self.links.try_lock() {

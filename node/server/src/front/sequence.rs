@@ -111,22 +111,20 @@ pub fn begin_now(
         Ok(_) => return None,
         Err(status) => return Some(Err(status)),
     };
-    let client = session.client.clone();
-    let start = match take_slot(session, args, shape, digest) {
-        Ok(start) => start,
-        Err(Status::Delay) => return None,
-        Err(status) => return Some(Err(status)),
-    };
-    client.renew(now);
-    // Check again after taking the slot, because a migration first sets the state and then checks the slots.
-    (matches!(start, SequenceStart::Replay(_)) || client.migration() == MigrationState::Here).then_some(Ok(start))
+    let start = take_slot(session, args, shape, (digest, now));
+    match &start {
+        Err(Status::Delay) => None,
+        // Check again after taking the slot, because a migration first sets the state and then checks the slots.
+        Ok(SequenceStart::New(_, slot)) if slot.session.client.migration() != MigrationState::Here => None,
+        _ => Some(start),
+    }
 }
 
 fn take_slot(
     session: Arc<Session>,
     args: &SequenceArgs,
     shape: CallShape,
-    digest: u64,
+    (digest, now): (u64, Now),
 ) -> Result<SequenceStart, Status> {
     if shape.length > session.fore.max_request_size as usize {
         return Err(Status::ReqTooBig);
@@ -137,7 +135,9 @@ fn take_slot(
     if args.cache_this && session.fore.max_response_size_cached < SMALLEST_REPLY {
         return Err(Status::RepTooBigToCache);
     }
-    if let Sequenced::Replay(reply) = session.sequence(args, digest)? {
+    let sequenced = session.sequence(args, digest)?;
+    session.client.renew(now);
+    if let Sequenced::Replay(reply) = sequenced {
         return Ok(SequenceStart::Replay(reply));
     }
     let highest = session.highest_slot();

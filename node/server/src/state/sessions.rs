@@ -206,7 +206,9 @@ impl Session {
         let mut slot = slot.lock();
         if request.sequence == slot.sequence.wrapping_add(1) && !slot.in_progress {
             *slot = Slot { sequence: request.sequence, in_progress: true, digest, reply: None };
-            self.highest_used.fetch_max(request.slot, Ordering::Relaxed);
+            if request.slot > self.highest_used.load(Ordering::Relaxed) {
+                self.highest_used.fetch_max(request.slot, Ordering::Relaxed);
+            }
             return Ok(Sequenced::New);
         }
         match &*slot {
