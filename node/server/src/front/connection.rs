@@ -113,9 +113,11 @@ pub async fn serve(server: Arc<Server>, stream: TcpStream, peer: std::net::Socke
             server.metrics.connections_refused.increment(1);
         }
     }
+    // A floating address may have moved, and its connections must then be reset at once.
+    let lingers = connection.migration() == MigrationState::Gone && floating.is_none();
     let Connection { running, stream, intake, .. } = connection;
     drop(intake);
-    drain.run_until_cancelled(stream.close()).await;
+    drain.run_until_cancelled(async { if lingers { stream.linger().await } else { stream.close().await } }).await;
     server.metrics.connections.decrement(1.0);
     // Finish the running calls so that their replies are cached. The client will retransmit them on another connection,
     // and they must not be executed twice.

@@ -19,7 +19,7 @@ use rustls::{
     unbuffered::{ConnectionState, EncodeError, UnbufferedStatus},
 };
 use tokio::{
-    io::{Interest, copy, sink},
+    io::{AsyncWriteExt as _, Interest, copy, sink},
     net::TcpStream,
     time::timeout,
 };
@@ -35,7 +35,7 @@ const RECORD_BYTES: usize = 16 << 10;
 const RECORD_OVERHEAD: usize = 22;
 /// The initial buffer for a handshake message, enough for typical certificates.
 const HANDSHAKE_BYTES: usize = 4 << 10;
-/// The delay of the alert for a rejected certificate, and the time that the client then has to close the connection.
+/// The delay of the alert for a rejected certificate, and the time that a client has to close its side.
 const ALERT_DELAY: Duration = Duration::from_secs(1);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -86,6 +86,14 @@ impl Stream {
         let _ = timeout(ALERT_DELAY, copy(&mut tcp, &mut sink())).await;
         if tls.flush(&tcp).is_ok() {
             let _ = timeout(CLOSE_TIMEOUT, copy(&mut tcp, &mut sink())).await;
+        }
+    }
+
+    /// Ends the output, and discards input until the peer closes. A close with unread input would be a reset, which
+    /// drops the output that the peer has not received yet.
+    pub(super) async fn linger(mut self) {
+        if self.tcp.shutdown().await.is_ok() {
+            let _ = timeout(CLOSE_TIMEOUT, copy(&mut self.tcp, &mut sink())).await;
         }
     }
 
@@ -354,4 +362,24 @@ impl Tls {
 
 fn invalid_data(error: rustls::Error) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn lingering_close_delivers_all_output_despite_unread_input() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let server = listener.accept().await.unwrap().0;
+        client.write_all(b"a call").await.unwrap();
+        tokio::try_join!(server.readable(), server.writable()).unwrap();
+        let sent: usize = std::iter::from_fn(|| server.try_write(&[0; 4096]).ok()).sum();
+        let receive = async move { copy(&mut client, &mut sink()).await };
+        let ((), received) = tokio::join!(Stream::new(server).linger(), receive);
+        assert_eq!(received.unwrap(), sent as u64);
+    }
 }

@@ -225,7 +225,7 @@ impl Server {
         if let Some(session) = self.sessions.with_back_channel(client).filter(|_| self.files.is_holder(client)) {
             let args = CbRecallSlotArgs { target_highest_slot: session.highest_slot() };
             let mut callback = Box::pin(async move { session.callback_status(CallbackOp::RecallSlot(args)).await });
-            // The first poll queues the call. Its reply is read only if the client stays.
+            // The first poll queues the call, unless another is in flight. Its reply is read only if the client stays.
             if (&mut callback).now_or_never().is_none() {
                 tokio::spawn(callback);
             }
