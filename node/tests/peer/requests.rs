@@ -18,7 +18,8 @@ use futures_util::future::join_all;
 use tokio::sync::{Barrier, Notify};
 
 use crate::common::{
-    CLIENT, EPOCH, Node, Provider, SERVER, TIMEOUT, connect, content, data, fetch, one_connection, open, pair, whole,
+    CLIENT, Cluster, EPOCH, Node, Provider, SERVER, TIMEOUT, connect, content, data, fetch, one_connection, open, pair,
+    whole,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -44,6 +45,29 @@ async fn fetched_bytes_are_unchanged() {
     assert_eq!(received, f64::from(1 + (1 << 20) + 65_537 + 1 + 16_384));
     assert_eq!(node.stop().await.value("forebay_peer_served_bytes_total"), received);
     plain.stop().await;
+}
+
+/// Earlier releases leave all records to rustls.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_replies_of_any_length_arrive_whichever_end_uses_rustls() {
+    let seed = fastrand::u64(..);
+    println!("seed {seed}");
+    let mut random = fastrand::Rng::with_seed(seed);
+    for (server_rustls, client_rustls) in [(false, false), (true, false), (false, true)] {
+        let cluster = Cluster::new();
+        let identity = |node, rustls| if rustls { cluster.node(node).without_kernel_tls() } else { cluster.node(node) };
+        let node = Node::start(identity(SERVER, server_rustls), Provider::full(), PeerServerOptions::default()).await;
+        let client = connect(identity(CLIENT, client_rustls), node.address, one_connection());
+        // Most are within a few bytes of a whole number of records.
+        let lengths = (0..40).map(|_| (random.u32(..5) << 14).saturating_add_signed(random.i32(-60..60)).max(1));
+        let wanted: Vec<_> =
+            lengths.chain([1 << 20; 3]).zip(0..).map(|(length, chunk)| fetch(chunk, 0, length)).collect();
+        let results = join_all(wanted.iter().map(|wanted| client.peer.fetch(EPOCH, *wanted, TIMEOUT))).await;
+        for (wanted, result) in wanted.iter().zip(results) {
+            assert!(matches!(result, Ok(Fetched::Data { bytes, .. }) if bytes == content(wanted)), "{wanted:?}");
+        }
+        assert_eq!(node.stop().await.refused("protocol") + client.metrics.refused("protocol"), 0.0);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,7 +1,7 @@
 //! The byte stream of a chunk connection: a TCP socket, with or without TLS, and its input and output buffers.
 //!
-//! A chunk is sent from the memory that holds it and received directly into its final buffer. rustls makes its own
-//! copies in between; kernel TLS does not.
+//! A chunk is sent from the memory that holds it and received directly into its final buffer. rustls would make its own
+//! copies in between, so it performs only the handshake.
 
 use std::{
     collections::VecDeque,
@@ -18,11 +18,12 @@ use forebay_proto::cluster::frame::Payload;
 use rustls::{Connection, pki_types::CertificateDer};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, Interest, ReadBuf},
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, Interest},
     net::TcpStream,
 };
 use tokio_rustls::TlsStream;
 
+use super::record_stream::RecordStream;
 use crate::identity::{ALPN_CLEAR, PeerIdentity};
 
 /// Read size when no payload is expected. Frame headers are a few dozen bytes, and any payload read with them costs an
@@ -39,11 +40,12 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// TCP keepalive time. It lets the kernel detect a dead peer on the server side, which sends no pings.
 const KEEPALIVE: Duration = Duration::from_secs(15);
 
-/// The transport of a connection: plain TCP, rustls or kernel TLS.
+/// The transport of a connection: plain TCP, rustls, or TLS records that the kernel or this process protects.
 pub(super) enum Stream {
     Plain(TcpStream),
     Tls(Box<TlsStream<BufReader<TcpStream>>>),
     Kernel(forebay_ktls::Stream),
+    Records(Box<RecordStream>),
 }
 
 impl Stream {
@@ -60,7 +62,7 @@ impl Stream {
     }
 
     /// Selects the transport for after the handshake: plain TCP if both sides negotiated it, otherwise kernel TLS if it
-    /// is available, otherwise rustls.
+    /// is available, otherwise a [`RecordStream`]. rustls continues only if it must keep the keys, or has unread input.
     ///
     /// # Errors
     /// The peer sent unexpected data after its greeting, or the kernel rejects the keys.
@@ -69,14 +71,12 @@ impl Stream {
         let (buffered, connection) = stream.get_ref();
         let is_clear = connection.alpn_protocol() == Some(ALPN_CLEAR);
         let is_all_read = buffered.buffer().is_empty();
-        let prepare_kernel_tls = || {
-            identity.allows_kernel_tls()
-                && is_all_read
-                && connection.wants_read()
-                && connection.negotiated_cipher_suite().is_some_and(forebay_ktls::supports)
-                && forebay_ktls::prepare(buffered.get_ref()).is_ok()
-        };
-        if !is_clear && !prepare_kernel_tls() {
+        let may_take_keys = identity.allows_kernel_tls() && is_all_read && connection.wants_read();
+        let is_for_kernel = !is_clear
+            && may_take_keys
+            && connection.negotiated_cipher_suite().is_some_and(forebay_ktls::supports)
+            && forebay_ktls::prepare(buffered.get_ref()).is_ok();
+        if !is_clear && !may_take_keys {
             return Ok(Self::Tls(stream));
         }
         if !is_all_read {
@@ -90,13 +90,16 @@ impl Stream {
             return Ok(Self::Plain(tcp));
         }
         let secrets = session.dangerous_extract_secrets().map_err(io::Error::other)?;
-        forebay_ktls::Stream::start(tcp, &secrets).map(Self::Kernel)
+        if is_for_kernel {
+            return forebay_ktls::Stream::start(tcp, &secrets).map(Self::Kernel);
+        }
+        Ok(Self::Records(Box::new(RecordStream::new(tcp, &secrets)?)))
     }
 
     /// The peer's certificate chain. Only reliable during the handshake: `finish_handshake` may discard it.
     pub(super) fn certificates(&self) -> Option<&[CertificateDer<'static>]> {
         match self {
-            Self::Plain(_) | Self::Kernel(_) => None,
+            Self::Plain(_) | Self::Kernel(_) | Self::Records(_) => None,
             Self::Tls(stream) => stream.get_ref().1.peer_certificates(),
         }
     }
@@ -111,16 +114,6 @@ pub(super) fn tune(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / 5);
     SockRef::from(stream).set_tcp_keepalive(&keepalive)
-}
-
-impl AsyncRead for Stream {
-    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Plain(stream) => Pin::new(stream).poll_read(context, buffer),
-            Self::Tls(stream) => Pin::new(stream).poll_read(context, buffer),
-            Self::Kernel(stream) => Pin::new(stream).poll_read(context, buffer),
-        }
-    }
 }
 
 impl AsyncWrite for Stream {
@@ -143,6 +136,7 @@ impl AsyncWrite for Stream {
             },
             Self::Tls(stream) => Pin::new(stream).poll_write_vectored(context, slices),
             Self::Kernel(stream) => Pin::new(stream).poll_write_vectored(context, slices),
+            Self::Records(stream) => Pin::new(&mut **stream).poll_write_vectored(context, slices),
         }
     }
 
@@ -155,6 +149,7 @@ impl AsyncWrite for Stream {
             Self::Plain(stream) => Pin::new(stream).poll_flush(context),
             Self::Tls(stream) => Pin::new(stream).poll_flush(context),
             Self::Kernel(stream) => Pin::new(stream).poll_flush(context),
+            Self::Records(stream) => Pin::new(&mut **stream).poll_flush(context),
         }
     }
 
@@ -163,6 +158,7 @@ impl AsyncWrite for Stream {
             Self::Plain(stream) => Pin::new(stream).poll_shutdown(context),
             Self::Tls(stream) => Pin::new(stream).poll_shutdown(context),
             Self::Kernel(stream) => Pin::new(stream).poll_shutdown(context),
+            Self::Records(stream) => Pin::new(&mut **stream).poll_shutdown(context),
         }
     }
 }
@@ -181,7 +177,7 @@ pub(super) enum Step {
 
 impl Step {
     /// The result of a read that returned `bytes`.
-    fn of_read(bytes: usize, into: ReceiveBuffer) -> Self {
+    pub(super) fn of_read(bytes: usize, into: ReceiveBuffer) -> Self {
         if bytes == 0 { Self::End } else { Self::Received { bytes, into } }
     }
 }
@@ -202,7 +198,7 @@ pub(super) struct Wire {
     pub(super) input: BytesMut,
     output: VecDeque<Bytes>,
     output_bytes: usize,
-    /// rustls may hold data that has not been written to the socket.
+    /// The stream may hold records that have not been written to the socket.
     unflushed: bool,
 }
 
@@ -272,7 +268,7 @@ impl Wire {
                 Poll::Ready(Ok(0)) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 Poll::Ready(Ok(count)) => {
                     self.advance(count);
-                    (progressed, self.unflushed) = (true, matches!(self.stream, Stream::Tls(_)));
+                    (progressed, self.unflushed) = (true, matches!(self.stream, Stream::Tls(_) | Stream::Records(_)));
                 }
                 Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
                 Poll::Pending => break,
@@ -302,16 +298,12 @@ impl Wire {
 
     /// Reads once.
     fn poll_receive(&mut self, context: &mut Context<'_>, payload: Option<&mut Payload>) -> Poll<io::Result<Step>> {
-        if self.input.is_empty()
-            && let Some(mut buffer) = payload.and_then(Payload::unfilled)
-        {
-            return pin!(self.stream.read_buf(&mut buffer))
-                .poll(context)
-                .map_ok(|bytes| Step::of_read(bytes, ReceiveBuffer::Payload));
+        match &mut self.stream {
+            Stream::Plain(stream) => poll_read(stream, context, &mut self.input, payload),
+            Stream::Tls(stream) => poll_read(stream, context, &mut self.input, payload),
+            Stream::Kernel(stream) => poll_read(stream, context, &mut self.input, payload),
+            Stream::Records(stream) => stream.poll_receive(context, &mut self.input, payload),
         }
-        self.input.reserve(HEADER_READ_BYTES);
-        let mut buffer = bytes::BufMut::limit(&mut self.input, HEADER_READ_BYTES);
-        pin!(self.stream.read_buf(&mut buffer)).poll(context).map_ok(|bytes| Step::of_read(bytes, ReceiveBuffer::Input))
     }
 
     /// Sends all queued output without reading.
@@ -336,4 +328,22 @@ impl Wire {
         // On timeout the socket is closed regardless.
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
     }
+}
+
+/// Reads once: into `payload` if that is next, and otherwise into `input`.
+fn poll_read(
+    stream: &mut (impl AsyncRead + Unpin),
+    context: &mut Context<'_>,
+    input: &mut BytesMut,
+    payload: Option<&mut Payload>,
+) -> Poll<io::Result<Step>> {
+    if input.is_empty()
+        && let Some(mut buffer) = payload.and_then(Payload::unfilled)
+    {
+        let read = pin!(stream.read_buf(&mut buffer)).poll(context);
+        return read.map_ok(|bytes| Step::of_read(bytes, ReceiveBuffer::Payload));
+    }
+    input.reserve(HEADER_READ_BYTES);
+    let mut buffer = bytes::BufMut::limit(input, HEADER_READ_BYTES);
+    pin!(stream.read_buf(&mut buffer)).poll(context).map_ok(|bytes| Step::of_read(bytes, ReceiveBuffer::Input))
 }
