@@ -46,6 +46,7 @@ impl ExportShare {
     /// The scheduling class of a call of this export.
     pub fn class(&self, kind: Kind, payload: usize, is_prefetch: bool) -> Class {
         let lane = Lane::of(kind, payload, is_prefetch);
-        Class { export: self.number, has_siblings: self.has_siblings(), lane, is_prefetch }
+        let has_data = matches!(kind, Kind::Read | Kind::Write | Kind::Look | Kind::LookMany) && payload > 0;
+        Class { export: self.number, has_siblings: self.has_siblings(), lane, is_prefetch, has_data }
     }
 }

@@ -39,12 +39,16 @@ pub(crate) struct Class {
     pub has_siblings: bool,
     pub lane: Lane,
     pub is_prefetch: bool,
+    /// It has a READ or WRITE of any size, which the server may block for as long as its file is locked or offline.
+    pub has_data: bool,
 }
 
 /// A part of the calls in flight.
 #[derive(Clone, Copy)]
 enum Portion {
     All,
+    /// Everything but the small calls for names and attributes that clients wait for.
+    DataOrDeferrable,
     /// Everything but the small calls that clients wait for.
     Deferrable,
     Prefetch,
@@ -52,13 +56,15 @@ enum Portion {
 }
 
 /// The number of calls in flight in each portion.
-type Usage = [usize; 4];
+type Usage = [usize; 5];
 
 impl Portion {
     fn of(class: Class) -> impl Iterator<Item = Self> {
+        let is_deferrable = class.is_prefetch || class.lane != Lane::Small;
         let applies = [
             (Self::All, true),
-            (Self::Deferrable, class.is_prefetch || class.lane != Lane::Small),
+            (Self::DataOrDeferrable, is_deferrable || class.has_data),
+            (Self::Deferrable, is_deferrable),
             (Self::Prefetch, class.is_prefetch),
             (Self::Writes, class.lane == Lane::Write),
         ];
@@ -68,6 +74,7 @@ impl Portion {
     fn size(self, capacity: usize) -> usize {
         match self {
             Self::All => capacity,
+            Self::DataOrDeferrable => capacity - capacity / 16,
             Self::Deferrable => three_quarters(capacity),
             Self::Prefetch | Self::Writes => (capacity / 2).max(1),
         }
@@ -308,9 +315,11 @@ mod tests {
     use tokio::{sync::Semaphore, time::sleep};
 
     use super::*;
+    use crate::{counters::Kind, rpc::export_share::ExportShare};
 
     const ROUND_TRIP: Duration = Duration::from_millis(70);
-    const SMALL: Class = Class { export: 1, has_siblings: false, lane: Lane::Small, is_prefetch: false };
+    const SMALL: Class =
+        Class { export: 1, has_siblings: false, lane: Lane::Small, is_prefetch: false, has_data: false };
 
     fn take_all(scheduler: &Arc<Scheduler>, class: Class) -> Vec<Permit> {
         std::iter::from_fn(|| scheduler.admit(class).now_or_never()).collect()
@@ -329,6 +338,18 @@ mod tests {
         }
         let state = scheduler.state.lock();
         assert!(state.queues.is_empty() && state.exports.is_empty());
+    }
+
+    #[tokio::test]
+    async fn reads_and_writes_of_any_size_leave_slots_to_lookups() {
+        let (scheduler, share) = (Scheduler::new(Limit::new(64, 64), 64, 1), ExportShare::default());
+        for (first, expected) in
+            [((Kind::Read, 100), [60, 0, 4]), ((Kind::Look, 100), [60, 0, 4]), ((Kind::Read, 1 << 20), [48, 12, 4])]
+        {
+            let calls = [first, (Kind::Write, 100), (Kind::Look, 0)];
+            let taken = calls.map(|(kind, bytes)| take_all(&scheduler, share.class(kind, bytes, false)));
+            assert_eq!(taken.each_ref().map(Vec::len), expected);
+        }
     }
 
     #[tokio::test]
