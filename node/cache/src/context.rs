@@ -10,13 +10,16 @@ use forebay_percore::ReadMostly;
 use forebay_vfs::{Credentials, remote::RemoteSource, shared_calls::SharedCalls};
 
 use crate::{
-    CachedOptions, Policy, counters::CachedCounters, ownership::Ownership, prefetch::ledger::Ledger, waits::Waits,
+    CachedOptions, Policy, counters::CachedCounters, file::Freshness, ownership::Ownership, prefetch::ledger::Ledger,
+    waits::Waits,
 };
 
 /// An operation on an object that has missed the cache.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Miss {
     Resolve,
+    /// A revalidation after the source has refused another caller's.
+    Attributes(Freshness),
     Access,
     Acl,
     ReadLink,

@@ -63,7 +63,7 @@ pub struct CachedFile {
 }
 
 /// How fresh attributes must be for an operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Freshness {
     Timeout,
     /// Fresh enough for an OPEN that the cache can serve whole.

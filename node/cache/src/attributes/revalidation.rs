@@ -10,6 +10,7 @@ use forebay_vfs::{
 
 use super::AttributeCache;
 use crate::{
+    context::Miss,
     file::{CachedFile, FileState, Freshness, Validated},
     for_client,
     single_flight::{self, Flight},
@@ -148,6 +149,12 @@ impl AttributeCache {
                 // The reply may have been invalidated in transit, so the entry is checked again.
                 Ok(_) if joined => may_join = false,
                 Ok(validated) => return Ok(validated),
+                // The source may have refused only the other user.
+                Err(SourceError::Errno(libc::EACCES | libc::EPERM)) if joined => {
+                    let retry = || self.spawn_revalidation(user, file, need, Instant::now());
+                    let retried = self.context.share((Miss::Attributes(need), file.key(), user), retry).await;
+                    return retried.or_else(|error| self.stale_after(file, error));
+                }
                 Err(error) => return self.stale_after(file, error),
             }
         }

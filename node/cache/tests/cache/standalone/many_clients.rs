@@ -70,6 +70,7 @@ impl Farm {
             "open for writing" => volume.refresh_to_write(who, object).await,
             "putfh" => volume.resolve(who, object.fsid(), &object.id().handle).await.map(drop),
             "access" => volume.access(who, object).await.map(drop),
+            "getattr" => volume.attributes(who, object).await.map(drop),
             "getattr at the source" => volume.attributes_at_source(who, object).await.map(drop),
             "read" => volume.read(who, object, 0, SIZE).await.map(drop),
             "readlink" => volume.read_link(who, object).await.map(drop),
@@ -183,4 +184,28 @@ async fn any_number_of_users_keep_their_own_permissions_until_the_file_changes()
     let set = SetAttributes { uid: Some(300), ..SetAttributes::default() };
     farm.volume.set_attributes(&superuser(), &farm.find("file").await, &set, false).await.unwrap();
     assert_eq!(readers().await, [300]);
+}
+
+#[apply(in_virtual_time)]
+async fn user_that_the_source_refuses_fails_no_concurrent_call_of_another() {
+    let calls = ["getattr", "lookup", "open by name", "open by handle", "access", "read"];
+    for (policy, call) in POLICIES[1..].iter().flat_map(|policy| calls.map(|call| (*policy, call))) {
+        let farm = Farm::new(policy).await;
+        let file = farm.find("file").await;
+        sleep(Duration::from_secs(100)).await;
+        *farm.upstream.locked_out_uid.lock().unwrap() = Some(7);
+        let (refused, allowed) = (user(7), superuser());
+        farm.upstream.take_calls();
+        let crowd = |who| join_all((0..100).map(|_| farm.call(call, who, &file)).collect::<Vec<_>>());
+        let results = tokio::join!(crowd(&refused), async {
+            sleep(ROUND_TRIP / 2).await;
+            crowd(&allowed).await
+        });
+        assert_eq!(
+            results,
+            (vec![Err(SourceError::Errno(libc::EACCES)); 100], vec![Ok(()); 100]),
+            "{policy:?}, {call}"
+        );
+        assert!(farm.upstream.calls() <= 20, "{policy:?}, {call}: {:?}", farm.upstream.take_calls());
+    }
 }
