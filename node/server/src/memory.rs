@@ -8,6 +8,7 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering},
 };
 
+use forebay_proto::limits::IO_MAX;
 use futures_util::future::BoxFuture;
 use metrics::{Counter, counter};
 use parking_lot::Mutex;
@@ -42,6 +43,15 @@ impl Reservation {
     }
 }
 
+/// A chunk that a READ keeps in memory while it waits for its next one. It counts until it is dropped.
+pub(crate) struct HeldChunk<'a>(&'a AtomicUsize);
+
+impl Drop for HeldChunk<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Memory {
     budget: AtomicUsize,
@@ -52,6 +62,8 @@ pub(crate) struct Memory {
     gates: Mutex<Vec<(u64, Arc<Semaphore>)>>,
     /// Divides the reserved memory among exports, so that the calls for a hung source never take all of it.
     pub(crate) shares: Arc<Pool>,
+    /// The number of [`HeldChunk`]s.
+    held_chunks: AtomicUsize,
     waits: Counter,
     pub(crate) short_reads: Counter,
 }
@@ -63,6 +75,7 @@ impl Default for Memory {
             calls: Arc::new(Semaphore::new(for_calls(BUDGET_DEFAULT) / KIB)),
             shares: Arc::default(),
             gates: Mutex::default(),
+            held_chunks: AtomicUsize::new(0),
             waits: counter!("forebay_nfs_memory_waits_total"),
             short_reads: counter!("forebay_nfs_short_reads_total"),
         }
@@ -148,6 +161,12 @@ impl Memory {
 
     fn for_replies(&self) -> usize {
         usable(self.budget()) - for_calls(self.budget())
+    }
+
+    /// `None` if held chunks take half as much as replies may. They shorten no other READ, because a source can hang.
+    pub(crate) fn hold_chunk(&self) -> Option<HeldChunk<'_>> {
+        let (before, held) = (self.held_chunks.fetch_add(1, Ordering::Relaxed), HeldChunk(&self.held_chunks));
+        (before < self.for_replies() / 2 / IO_MAX as usize).then_some(held)
     }
 
     /// How many calls besides mutations may wait on each connection.

@@ -25,9 +25,9 @@ use crate::{
 const SMALL_PIN_DELAY: Duration = Duration::from_millis(250);
 /// An extra delay that batches small files, since a wakeup for each would cost more than the work.
 const BATCH_DELAY: Duration = Duration::from_millis(50);
-/// Maximum number of small files waiting to be pinned. Further ones are not pinned.
+/// Maximum number of an export's small files waiting to be pinned. Further ones are not pinned.
 const QUEUE_MAX: usize = 64 << 10;
-/// Maximum number of small files that are being pinned at once.
+/// Maximum number of an export's small files that are being pinned at once.
 const CONCURRENT_MAX: usize = 64;
 
 /// Whether the file is open and not pinned yet.
@@ -60,7 +60,7 @@ pub(crate) fn on_open_by(
         return;
     }
     if node.file.is_small() {
-        let queue = server.opened.get_or_init(|| {
+        let queue = node.export.opened.get_or_init(|| {
             let (sender, receiver) = mpsc::channel(QUEUE_MAX);
             tokio::spawn(permanent("the pinning of open files", pin_small_files(Arc::downgrade(server), receiver)));
             sender
@@ -72,8 +72,10 @@ pub(crate) fn on_open_by(
     if reads {
         node.volume().tell_access(&user, &node.file);
     }
-    let (server, node) = (Arc::downgrade(server), node.clone());
-    tokio::spawn(async move { pin_file(&server, &node, &user).await });
+    if lacks_pin(server, node) {
+        let (server, node) = (Arc::downgrade(server), node.clone());
+        tokio::spawn(async move { pin_file(&server, &node, &user).await });
+    }
 }
 
 async fn pin_small_files(server: Weak<Server>, queue: mpsc::Receiver<Opened>) {

@@ -135,7 +135,7 @@ pub(super) async fn data_out_of_line(cx: &mut Context<'_>, args: &ReadArgs, zero
     let detects_holes = zeros == Zeros::AsHole;
     let first = if node.volume().is_local() { IO_MAX as usize } else { to_boundary(args.offset) };
     let (out_of_line, eof) = if is_large && count > first {
-        let read = read_pieces(cx, node, args.offset, count).await?;
+        let read = read_pieces(cx, node, args, count).await?;
         if detects_holes && read.pieces.iter().all(|piece| is_zeros(piece)) {
             return Ok(read.concat());
         }
@@ -160,7 +160,7 @@ pub(crate) async fn read_authorized(
 ) -> Result<ReadData, Status> {
     let count = count(cx, args);
     if count > IO_MAX {
-        return read_pieces(cx, node, args.offset, count as usize).await.map(ReadPieces::concat);
+        return read_pieces(cx, node, args, count as usize).await.map(ReadPieces::concat);
     }
     let (data, eof) = if count < OFFLOAD_BYTES || !node.volume().is_local() {
         node.read(cx.caller, args.offset, count as usize).await?
@@ -179,22 +179,34 @@ fn to_boundary(offset: u64) -> usize {
     (u64::from(IO_MAX) - offset % u64::from(IO_MAX)) as usize
 }
 
-/// Reads chunk by chunk. An error after the first piece results in a short read.
-async fn read_pieces(cx: &Context<'_>, node: &ExportObject, offset: u64, count: usize) -> Result<ReadPieces, Status> {
+/// Reads chunk by chunk. An error after the first piece results in a short read, and so does a lack of memory.
+async fn read_pieces(
+    cx: &Context<'_>,
+    node: &ExportObject,
+    args: &ReadArgs,
+    count: usize,
+) -> Result<ReadPieces, Status> {
     let (mut pieces, mut length, mut charge) = (Vec::new(), 0, ResultCharge::default());
+    let mut held = Vec::new();
     loop {
-        let at = offset + length as u64;
+        let at = args.offset + length as u64;
         let wanted = (count - length).min(to_boundary(at));
         let (piece, eof) = match node.read(cx.caller, at, wanted).await {
             Err(_) if length > 0 => return Ok(ReadPieces { pieces, eof: false }),
             read => read?,
         };
+        if short_read(cx).is_some() {
+            let (first, eof) = pieces.into_iter().next().map_or((piece, eof), |first| (first, false));
+            let ReadData { data, eof } = within_memory(cx, args, first, eof);
+            return Ok(ReadPieces { pieces: vec![data], eof });
+        }
         length += piece.len();
         charge.grow_to(length);
         let is_last = eof || piece.len() < wanted || length == count;
         pieces.push(piece);
-        if is_last {
-            return Ok(ReadPieces { pieces, eof });
+        match (!is_last).then(|| cx.server.memory.hold_chunk()).flatten() {
+            Some(chunk) => held.push(chunk),
+            None => return Ok(ReadPieces { pieces, eof }),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use forebay_fixtures::{Lab, Mode, apply, done, ops::*, run, status};
+use forebay_fixtures::{Lab, Mode, apply, done, no_squash, ops::*, run, status};
 use forebay_proto::nfs4::{
     Op, Stateid, Status,
     ops::{create::CreateType, open::CreateHow},
@@ -170,4 +170,20 @@ async fn small_file_is_pinned_for_a_long_open_but_not_for_brief_ones_that_overla
     assert_eq!(pin_requests(), 0);
     use_file(20, 1_000).await;
     assert_eq!(pin_requests(), 1);
+}
+
+#[apply(in_virtual_time)]
+async fn hung_source_delays_no_pin_of_another_export() {
+    let lab = Lab::new(vec![("/sick", no_squash()), ("/well", no_squash())]).in_memory().mode(Mode::Cached);
+    let running = lab.start().await;
+    running.upstreams[0].pins_hang.store(true, Ordering::Relaxed);
+    let session = running.client("client").await;
+    for (export, files) in [("sick", 100), ("well", 1)] {
+        for name in 0..files {
+            done(&session, at_then(export, [create("o", &name.to_string(), BOTH)])).await;
+        }
+    }
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let pin_requests = [0, 1].map(|export| running.upstreams[export].pin_requests.load(Ordering::Relaxed));
+    assert_eq!(pin_requests, [64, 1]);
 }
