@@ -40,7 +40,7 @@ use crate::{
     server::Server,
     state::{
         callbacks::Callbacks,
-        clients::{ClientShared, MigrationState},
+        clients::{ClientShared, HeldBack, MigrationState},
     },
 };
 
@@ -84,6 +84,7 @@ pub async fn serve(server: Arc<Server>, stream: TcpStream, peer: std::net::Socke
         server: &server,
         relay: &relay,
         client: None,
+        held_back: None,
         callbacks,
         callback_queue,
         peer,
@@ -115,13 +116,15 @@ pub async fn serve(server: Arc<Server>, stream: TcpStream, peer: std::net::Socke
     }
     // A floating address may have moved, and its connections must then be reset at once.
     let lingers = connection.migration() == MigrationState::Gone && floating.is_none();
-    let Connection { running, stream, intake, .. } = connection;
-    drop(intake);
-    drain.run_until_cancelled(async { if lingers { stream.linger().await } else { stream.close().await } }).await;
-    server.metrics.connections.decrement(1.0);
+    let Connection { running, stream, intake, held_back, .. } = connection;
+    drop((intake, held_back));
+    let close = async {
+        drain.run_until_cancelled(async { if lingers { stream.linger().await } else { stream.close().await } }).await;
+        server.metrics.connections.decrement(1.0);
+    };
     // Finish the running calls so that their replies are cached. The client will retransmit them on another connection,
     // and they must not be executed twice.
-    running.for_each(|_| std::future::ready(())).await;
+    tokio::join!(close, running.for_each(|_| std::future::ready(())));
 }
 
 struct Connection<'a> {
@@ -129,6 +132,7 @@ struct Connection<'a> {
     relay: &'a Relay,
     /// The client that uses the connection, and its migration state.
     client: Option<(Arc<ClientShared>, watch::Receiver<MigrationState>)>,
+    held_back: Option<HeldBack>,
     /// Receives the replies to callbacks.
     callbacks: Arc<Callbacks>,
     /// Callbacks waiting to be sent.
@@ -209,11 +213,15 @@ impl Connection<'_> {
                 tokio::task::yield_now().await;
                 self.busy_since = None;
             }
-            let may_read = !draining
-                && !self.eof
-                && migration == MigrationState::Here
-                && self.has_capacity()
-                && !self.intake.is_waiting();
+            let is_within_limits = self.has_capacity() && !self.intake.is_waiting();
+            let may_read = !draining && !self.eof && migration == MigrationState::Here && is_within_limits;
+            // A client that does not read its replies holds itself back.
+            self.held_back = match &self.client {
+                Some((client, _)) if !is_within_limits && !has_output => {
+                    self.held_back.take().or_else(|| Some(HeldBack::new(client)))
+                }
+                _ => None,
+            };
             // Do not busy-poll within a record, since only the timer below detects a stall.
             let is_between_calls = idle && may_read && !self.has_partial_record();
             // Callbacks and a drain are handled only below, so they must interrupt the busy-polling.

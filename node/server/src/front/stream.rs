@@ -83,9 +83,9 @@ impl Stream {
     pub(super) async fn close(self) {
         let Self { mut tcp, tls, .. } = self;
         let Some(mut tls) = tls.filter(|tls| tls.is_rejected) else { return };
-        let _ = timeout(ALERT_DELAY, copy(&mut tcp, &mut sink())).await;
+        discard_input(&mut tcp, ALERT_DELAY).await;
         if tls.flush(&tcp).is_ok() {
-            let _ = timeout(CLOSE_TIMEOUT, copy(&mut tcp, &mut sink())).await;
+            discard_input(&mut tcp, CLOSE_TIMEOUT).await;
         }
     }
 
@@ -93,7 +93,7 @@ impl Stream {
     /// drops the output that the peer has not received yet.
     pub(super) async fn linger(mut self) {
         if self.tcp.shutdown().await.is_ok() {
-            let _ = timeout(CLOSE_TIMEOUT, copy(&mut self.tcp, &mut sink())).await;
+            discard_input(&mut self.tcp, CLOSE_TIMEOUT).await;
         }
     }
 
@@ -362,6 +362,11 @@ impl Tls {
 
 fn invalid_data(error: rustls::Error) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
+}
+
+/// Reads until the peer closes, the connection fails or `limit` has passed.
+async fn discard_input(tcp: &mut TcpStream, limit: Duration) {
+    let _ = timeout(limit, copy(tcp, &mut sink())).await;
 }
 
 #[cfg(test)]

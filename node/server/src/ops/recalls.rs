@@ -225,16 +225,17 @@ fn spawn_recall(server: &Arc<Server>, holder: DelegationInfo, reason: RecallReas
         let (key, since, began) = (node.key(), server.now(), Instant::now());
         let (mut recall, mut needs_whole_lease) = (Recall::new(began), space_limit > 0);
         let handle = handle(&server, node).await.unwrap_or_default();
+        let is_held_back = || server.clients.lock().shared(client).is_some_and(|holder| holder.is_held_back());
         while server.files.of(key).is_delegated(key, client, &stateid) {
             let lease = Duration::from_millis(server.lease_ms());
-            recall.advance(server.may_mutate(), Instant::now());
+            recall.advance(server.may_mutate(), is_held_back(), Instant::now());
             if recall.is_due(lease)
                 && let Some(session) = server.sessions.with_back_channel(client)
             {
                 let args = CbRecallArgs { stateid, truncate: false, handle: handle.clone() };
                 let status = session.callback_status(CallbackOp::Recall(args)).await;
                 recall.on_reply(status, Instant::now());
-                recall.advance(server.may_mutate(), Instant::now());
+                recall.advance(server.may_mutate(), is_held_back(), Instant::now());
             }
             // A relay of an earlier release passes no callbacks, which is not the holder's fault.
             let lacks_channel = !recall.is_acknowledged() && server.sessions.with_back_channel(client).is_none();

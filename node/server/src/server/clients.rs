@@ -53,7 +53,7 @@ impl Server {
 
     /// Whether a client is one of this node's.
     pub fn has_client(&self, client: &ClientShared) -> bool {
-        self.clients.lock().owner(client.id).is_some()
+        !client.was_removed() || self.clients.lock().owner(client.id).is_some()
     }
 
     /// Checks that a client still exists after a call has created state for it. If not, this frees that state, which

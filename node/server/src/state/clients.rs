@@ -112,6 +112,10 @@ pub struct ClientShared {
     needs_test: AtomicBool,
     /// A recall is pending, but no callback from this node can reach the client.
     is_unreachable: AtomicBool,
+    /// The number of its [`HeldBack`] connections.
+    held_back: AtomicU32,
+    /// This state has left the client table. The client may have returned since, with a new one.
+    was_removed: AtomicBool,
     pub ahead: DelegationCapabilities,
     /// Its TLS identity. See [`owner_suffix`].
     pub mark: Option<Box<[u8]>>,
@@ -137,6 +141,8 @@ impl ClientShared {
             revoked: AtomicU32::new(0),
             needs_test: AtomicBool::new(false),
             is_unreachable: AtomicBool::new(false),
+            held_back: AtomicU32::new(0),
+            was_removed: AtomicBool::new(false),
             ahead: capabilities,
             mark: owner_suffix(owner),
             digest: xxh3_64(owner),
@@ -187,6 +193,16 @@ impl ClientShared {
         let is_relayed = relayed > since || is_busy && relayed > direct;
         self.is_unreachable.fetch_or(is_relayed, Ordering::Relaxed);
         is_relayed
+    }
+
+    /// Whether the node's own limits keep it from reading what the client sends.
+    pub(crate) fn is_held_back(&self) -> bool {
+        self.held_back.load(Ordering::Relaxed) > 0
+    }
+
+    /// Whether this state has left the client table. That is recorded before the client's opens are freed.
+    pub(crate) fn was_removed(&self) -> bool {
+        self.was_removed.load(Ordering::Acquire)
     }
 
     /// Whether the client is active and all its recent calls were relayed.
@@ -247,6 +263,23 @@ impl ClientShared {
     }
 }
 
+/// Records, until it is dropped, that one of a client's connections is not read because of the node's limits.
+#[derive(Debug)]
+pub(crate) struct HeldBack(Arc<ClientShared>);
+
+impl HeldBack {
+    pub(crate) fn new(client: &Arc<ClientShared>) -> Self {
+        client.held_back.fetch_add(1, Ordering::Relaxed);
+        Self(client.clone())
+    }
+}
+
+impl Drop for HeldBack {
+    fn drop(&mut self) {
+        self.0.held_back.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
 #[derive(Debug)]
 struct Client {
     shared: Arc<ClientShared>,
@@ -261,6 +294,12 @@ struct Client {
     sequence: u32,
     replay: Option<CreateSessionOk>,
     sessions: Vec<SessionId>,
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        self.shared.was_removed.store(true, Ordering::Release);
+    }
 }
 
 impl Client {

@@ -7,6 +7,9 @@ use forebay_proto::nfs4::Status;
 /// A holder that does not answer a recall loses its delegation after this fraction of a lease. A holder that answers,
 /// or that may have buffered writes, has the whole lease.
 const UNRESPONSIVE_DIVISOR: u32 = 4;
+/// Time passes this many times more slowly for a holder whose calls and replies the node does not read. With 500 writers
+/// on 1 Gbit/s, each gets a megabyte through in 4 s, and a holder may have buffered 64 MiB.
+const HELD_BACK_DIVISOR: u32 = 10;
 /// How long a client must deny having an adopted read delegation, whose grant cannot be on its way any more. Linux also
 /// denies one that it is returning, but then claims its opens first, or flushes its writes.
 const ADOPTED_DENIAL: Duration = Duration::from_secs(2);
@@ -39,6 +42,7 @@ pub(crate) struct Recall {
     waited: Duration,
     /// The time of the last check, if the node had a lease then.
     checked: Option<Instant>,
+    was_held_back: bool,
     is_acknowledged: bool,
     /// The first and the last of the holder's consecutive denials that it has the delegation.
     denials: Option<(Instant, Instant)>,
@@ -65,11 +69,13 @@ impl Recall {
         self.denials = is_denied.then(|| (self.denials.map_or(now, |(first, _)| first), now));
     }
 
-    /// Counts the time since the last call, if the node had a lease at both.
-    pub(crate) fn advance(&mut self, has_node_lease: bool, now: Instant) {
+    /// Counts the time since the last call, if the node had a lease at both. It counts less if the holder was held back at
+    /// either.
+    pub(crate) fn advance(&mut self, has_node_lease: bool, is_held_back: bool, now: Instant) {
         let last = std::mem::replace(&mut self.checked, has_node_lease.then_some(now));
+        let is_slowed = std::mem::replace(&mut self.was_held_back, is_held_back) || is_held_back;
         if let Some(last) = last.filter(|_| has_node_lease) {
-            self.waited += now.saturating_duration_since(last);
+            self.waited += now.saturating_duration_since(last) / if is_slowed { HELD_BACK_DIVISOR } else { 1 };
         }
     }
 
@@ -108,7 +114,7 @@ mod tests {
         let mut recall = Recall::new(start);
         (0..1_000).find_map(|second| {
             let now = start + Duration::from_secs(second);
-            recall.advance(has_node_lease(second), now);
+            recall.advance(has_node_lease(second), false, now);
             if recall.is_due(situation.lease) {
                 recall.on_reply(reply, now);
             }
@@ -137,5 +143,15 @@ mod tests {
         assert_eq!(when(|at| at < 15), None);
         assert_eq!(when(|at| at <= 10 || at >= 100), Some((105, Outcome::Revoke)));
         assert_eq!(when(|at| at % 10 <= 5), Some((25, Outcome::Revoke)), "a lease that comes and goes");
+    }
+
+    #[test]
+    fn holder_that_is_held_back_gets_ten_times_as_long() {
+        let start = Instant::now();
+        let mut recall = Recall::new(start);
+        for (second, expected) in [(149, Outcome::Wait), (150, Outcome::Revoke)] {
+            recall.advance(true, true, start + Duration::from_secs(second));
+            assert_eq!(recall.outcome(USUAL), expected);
+        }
     }
 }

@@ -9,11 +9,19 @@ use std::{
 use bytes::Bytes;
 use forebay_cache::CachedOptions;
 use forebay_client::{Session, compound_record};
-use forebay_fixtures::{Lab, Running, apply, credential, done, model::pattern, no_squash, ops::*, retry_status};
+use forebay_fixtures::{
+    Lab, Running, apply, credential, done,
+    holder::{Holder, OnRecall},
+    model::pattern,
+    no_squash,
+    ops::*,
+    retry_status,
+};
 use forebay_proto::{
     nfs4::{Op, Stateid, Status, ops::sequence::SequenceArgs},
     rpc::marker,
 };
+use forebay_server::files::{Delegations, ExportOptions};
 use futures_util::future::join_all;
 use tokio::{io::AsyncWriteExt, net::TcpStream, time::sleep};
 
@@ -162,4 +170,64 @@ async fn reads_are_short_while_clients_that_do_not_read_their_replies_fill_the_b
     while read_length().await < MIB {
         sleep(Duration::from_millis(100)).await;
     }
+}
+
+#[apply(in_virtual_time)]
+async fn reads_end_at_their_chunk_while_too_many_wait_for_their_next_one() {
+    let lab = Lab::default().in_memory().cached(CachedOptions { readahead: 0, ..CachedOptions::default() });
+    let content = pattern(2 * MIB);
+    lab.files().put("file", &content);
+    sleep(Duration::from_secs(3)).await;
+    let running = start(&lab).await;
+    let sessions = writers(&running, "data", 60).await;
+    let read_length = async |session, offset: usize| {
+        let ops = at_then("data/file", [read(Stateid::ANONYMOUS, offset as u64, MIB as u32)]);
+        let read = value!(done(session, ops).await, Read);
+        assert!(!read.data.is_empty() && content[offset..].starts_with(&read.data) && !read.eof);
+        read.data.len()
+    };
+    assert_eq!(read_length(&sessions[0], 0).await, MIB);
+    running.upstreams[0].delay_us.store(500_000, Ordering::Relaxed);
+    let spanning = join_all(sessions.iter().map(|session| read_length(session, MIB / 2)));
+    let (lengths, hit) = tokio::join!(spanning, async {
+        sleep(Duration::from_millis(300)).await;
+        read_length(&sessions[0], 0).await
+    });
+    let count = |wanted| lengths.iter().filter(|length| **length == wanted).count();
+    assert_eq!((count(MIB), count(MIB / 2), hit), (10, 50, MIB));
+    assert_eq!(read_length(&sessions[0], MIB / 2).await, MIB);
+}
+
+#[apply(in_virtual_time)]
+async fn delegation_is_not_revoked_while_its_return_waits_for_memory() {
+    let exports =
+        vec![("/slow", no_squash()), ("/data", ExportOptions { delegations: Delegations::Read, ..no_squash() })];
+    let lease = Duration::from_secs(4);
+    let lab = Lab::new(exports).in_memory().lease(lease).stall(lease).cached(CachedOptions::default());
+    let running = start(&lab).await;
+    let other = running.client("other").await;
+    let created = value!(done(&other, at_then("data", [create("o", "file", BOTH)])).await, Open);
+    done(&other, at_then("data/file", [close(created.stateid)])).await;
+    sleep(Duration::from_secs(3)).await;
+    let sessions = writers(&running, "slow", CALLS_MAX).await;
+    let holder = Holder::connect(running.options("holder", 0), OnRecall::Return, None).await;
+    let delegation = holder.read_delegation("file").await;
+    done(&holder.session, at_then("slow", [create("o", "own", BOTH)])).await;
+
+    running.upstreams[0].delay_us.store(6_000_000, Ordering::Relaxed);
+    let data = Bytes::from(pattern(MIB));
+    let holders_write = async {
+        sleep(Duration::from_millis(500)).await;
+        retry_status(&holder.session, || at_then("slow/own", [write(Stateid::ANONYMOUS, 0, data.clone())])).await
+    };
+    let conflict = async {
+        sleep(Duration::from_secs(1)).await;
+        let began = Instant::now();
+        done(&other, at_then("data/file", [setattr(Stateid::ANONYMOUS, &mode(0o600))])).await;
+        began.elapsed()
+    };
+    let (_, _, took) = tokio::join!(write_all(&sessions, "slow", 0, &data), holders_write, conflict);
+    assert!(took > lease, "the return came within a lease, after {took:?}");
+    let tested = value!(done(&holder.session, [test_stateids(&[delegation])]).await, TestStateid);
+    assert_eq!(tested.statuses[..], [Status::BadStateid], "returned, and not revoked");
 }
