@@ -1,4 +1,4 @@
-//! Additions to sharded counters. A call makes a dozen, and a locked instruction for each would take a tenth of its time.
+//! Additions to sharded counters. A call makes a dozen, and a locked instruction for each would take 3 to 5 % of its time.
 //!
 //! Invariant: each shard of the lower half is written only by the thread that has claimed it, which needs no lock. All
 //! other threads share the upper half.

@@ -72,7 +72,9 @@ impl Histogram {
         let index = BOUNDS_US.iter().position(|bound| ns <= bound * 1000).unwrap_or(BOUNDS_US.len());
         let adder = Adder::of(&self.0);
         adder.add(|shard| &shard.buckets[index], 1);
-        adder.add(|shard| &shard.sum_ns, ns);
+        if ns > 0 {
+            adder.add(|shard| &shard.sum_ns, ns);
+        }
     }
 
     fn sum(&self, field: impl Fn(&Shard) -> &AtomicU64) -> u64 {

@@ -3,7 +3,7 @@
 //! Invariants: operations run in order and stop at the first failure. Every operation that ran has its result in the
 //! reply. No reply exceeds the session's negotiated size.
 
-use std::sync::Arc;
+use std::{future::ready, sync::Arc};
 
 use forebay_pages::Piped;
 use forebay_proto::{
@@ -11,10 +11,11 @@ use forebay_proto::{
         Attr, Bitmap, CompoundHeader, Op, OpNumber, OpReply, PROC_COMPOUND, PROC_NULL, PROGRAM, Status, VERSION,
         ops::{LAST_MINOR_1, LAST_MINOR_2, OP_ILLEGAL, sequence::SequenceArgs},
     },
-    rpc::{self, AcceptStatus, AuthFlavor, AuthStatus, Call, Credential, ReplyHeader, RpcError},
+    rpc::{self, AcceptStatus, AuthFlavor, AuthStatus, Call, CallHeader, Credential, ReplyHeader, RpcError},
     xdr::{Encoded, Mark, Reader, Writer, Xdr},
 };
 use forebay_telemetry::{metrics::Stopwatch, trace};
+use futures_util::{FutureExt as _, future::BoxFuture};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub use super::outcome::Outcome;
@@ -43,25 +44,28 @@ const DIGEST_BYTES: usize = 512;
 
 /// Handles one RPC record.
 pub async fn handle(server: &Arc<Server>, relay: &Relay, record: bytes::Bytes) -> Outcome {
+    begin(server, relay, record).await
+}
+
+/// Decodes a record, and returns the future that handles it. Each level of `async fn` would hold a copy of the call, so
+/// that future is the only one.
+pub(super) fn begin<'a>(server: &'a Arc<Server>, relay: &'a Relay, record: bytes::Bytes) -> BoxFuture<'a, Outcome> {
     // In a cluster the record may have to be relayed unchanged.
     let raw = server.is_clustered().then(|| record.clone());
     let length = record.len();
-    let call = match Call::decode(Reader::new(record)) {
-        Ok(call) => call,
-        Err(RpcError::NotACall(_)) => return Outcome::Close,
-        Err(RpcError::Version { xid, .. }) => return Outcome::Reply(ReplyHeader::RpcMismatch.without_results(xid)),
-        Err(RpcError::Credential { xid, .. }) => {
-            return Outcome::Reply(ReplyHeader::AuthError(AuthStatus::BAD_CREDENTIAL).without_results(xid));
+    let refuse = |xid| Outcome::Reply(ReplyHeader::AuthError(AuthStatus::BAD_CREDENTIAL).without_results(xid));
+    let outcome = match Call::decode(Reader::new(record)) {
+        Err(RpcError::NotACall(_)) => Outcome::Close,
+        Err(RpcError::Version { xid, .. }) => Outcome::Reply(ReplyHeader::RpcMismatch.without_results(xid)),
+        Err(RpcError::Credential { xid, .. }) => refuse(xid),
+        Ok(call) if call.header.program == relay::PROGRAM && raw.is_some() => relay.handshake(server, call),
+        // Only a relaying node may vouch for a user.
+        Ok(call) if matches!(call.header.credential, Credential::Vouched(_)) && !relay.is_relayed() => {
+            refuse(call.header.xid)
         }
+        Ok(call) => return begin_decoded(server, relay, ReceivedCall { call, whole: raw, length }),
     };
-    if call.header.program == relay::PROGRAM && raw.is_some() {
-        return relay.handshake(server, call);
-    }
-    // Only a relaying node may vouch for a user.
-    if matches!(call.header.credential, Credential::Vouched(_)) && !relay.is_relayed() {
-        return Outcome::Reply(ReplyHeader::AuthError(AuthStatus::BAD_CREDENTIAL).without_results(call.header.xid));
-    }
-    run(server, relay, ReceivedCall { call, whole: raw, length }).await
+    Box::pin(ready(outcome))
 }
 
 /// A received call.
@@ -75,15 +79,34 @@ pub struct ReceivedCall {
 
 /// Handles a decoded call.
 pub async fn run(server: &Arc<Server>, relay: &Relay, received: ReceivedCall) -> Outcome {
+    begin_decoded(server, relay, received).await
+}
+
+#[inline]
+fn begin_decoded<'a>(server: &'a Arc<Server>, relay: &'a Relay, received: ReceivedCall) -> BoxFuture<'a, Outcome> {
     let header = &received.call.header;
-    let refuse = |status| Outcome::Reply(ReplyHeader::Accepted(status).without_results(header.xid));
+    if let Some(outcome) = check_encryption(server, relay, header) {
+        return Box::pin(ready(outcome));
+    }
+    if server.serves_nfs3() && nfs3::is_nfs3_call(header) {
+        let handling = nfs3::handle_on(server, relay.sender(), Some((&relay.load, received.length)), received.call);
+        return Box::pin(handling.map(|reply| reply.map_or(Outcome::Close, Outcome::Reply)));
+    }
+    match unless_compound(server, header) {
+        Some(outcome) => Box::pin(ready(outcome)),
+        None => compound(server, relay, received),
+    }
+}
+
+/// The reply to a probe for TLS, or to a call that lacks required encryption.
+fn check_encryption(server: &Server, relay: &Relay, header: &CallHeader) -> Option<Outcome> {
     if let (PROC_NULL, Credential::Other(AuthFlavor::TLS, _)) = (header.procedure, &header.credential) {
         let may_start_tls = !relay.is_encrypted() && !relay.has_seen_compound();
-        return match server.encryption().filter(|_| may_start_tls).and_then(|encryption| encryption.config()) {
+        return Some(match server.encryption().filter(|_| may_start_tls).and_then(|encryption| encryption.config()) {
             Some(config) => Outcome::Encrypt(rpc::starttls_reply(header.xid), config),
             // A reply without the STARTTLS verifier declines TLS.
-            None => refuse(AcceptStatus::Success),
-        };
+            None => Outcome::Reply(ReplyHeader::Accepted(AcceptStatus::Success).without_results(header.xid)),
+        });
     }
     // Linux sends MOUNT and NLM unencrypted even for a TLS mount. Neither gives access to data.
     let is_mount = matches!(header.program, forebay_proto::nfs3::mount::PROGRAM | nfs3::nlm::PROGRAM);
@@ -93,32 +116,28 @@ pub async fn run(server: &Arc<Server>, relay: &Relay, received: ReceivedCall) ->
         && server.encryption().is_some_and(|encryption| encryption.is_required)
     {
         server.metrics.in_the_clear.increment(1);
-        return Outcome::Reply(ReplyHeader::AuthError(AuthStatus::TOO_WEAK).without_results(header.xid));
+        return Some(Outcome::Reply(ReplyHeader::AuthError(AuthStatus::TOO_WEAK).without_results(header.xid)));
     }
-    if server.serves_nfs3() && nfs3::is_nfs3_call(header) {
-        let connection = Some((&relay.load, received.length));
-        let reply = Box::pin(nfs3::handle_on(server, relay.sender(), connection, received.call)).await;
-        return reply.map_or(Outcome::Close, Outcome::Reply);
-    }
-    if header.program != PROGRAM {
-        return refuse(AcceptStatus::ProgramUnavailable);
-    }
-    if header.version != VERSION {
-        let low = if server.serves_nfs3() { forebay_proto::nfs3::VERSION } else { VERSION };
-        let mismatch = AcceptStatus::ProgramMismatch { low, high: VERSION };
-        let reply = ReplyHeader::Accepted(mismatch).without_results(header.xid);
-        return Outcome::WrongVersion(reply, header.version);
-    }
-    match header.procedure {
-        PROC_NULL => refuse(AcceptStatus::Success),
-        PROC_COMPOUND => {
-            if let Credential::Other(AuthFlavor(_), _) = header.credential {
-                return Outcome::Reply(ReplyHeader::AuthError(AuthStatus::TOO_WEAK).without_results(header.xid));
-            }
-            compound(server, relay, received).await
+    None
+}
+
+/// The reply to anything but an NFSv4 COMPOUND with a supported credential.
+fn unless_compound(server: &Server, header: &CallHeader) -> Option<Outcome> {
+    let reply = match (header.program, header.version, header.procedure) {
+        (PROGRAM, VERSION, PROC_COMPOUND) if matches!(header.credential, Credential::Other(..)) => {
+            ReplyHeader::AuthError(AuthStatus::TOO_WEAK)
         }
-        _ => refuse(AcceptStatus::ProcedureUnavailable),
-    }
+        (PROGRAM, VERSION, PROC_COMPOUND) => return None,
+        (PROGRAM, VERSION, PROC_NULL) => ReplyHeader::Accepted(AcceptStatus::Success),
+        (PROGRAM, VERSION, _) => ReplyHeader::Accepted(AcceptStatus::ProcedureUnavailable),
+        (PROGRAM, version, _) => {
+            let low = if server.serves_nfs3() { forebay_proto::nfs3::VERSION } else { VERSION };
+            let mismatch = ReplyHeader::Accepted(AcceptStatus::ProgramMismatch { low, high: VERSION });
+            return Some(Outcome::WrongVersion(mismatch.without_results(header.xid), version));
+        }
+        _ => ReplyHeader::Accepted(AcceptStatus::ProgramUnavailable),
+    };
+    Some(Outcome::Reply(reply.without_results(header.xid)))
 }
 
 /// Whether the sender's TLS identity matches the session or client in the call's first operation. Always true if TLS is
@@ -176,67 +195,72 @@ impl ReplyBuilder {
     }
 }
 
-async fn compound(server: &Arc<Server>, relay: &Relay, received: ReceivedCall) -> Outcome {
+#[inline]
+fn compound<'a>(server: &'a Arc<Server>, relay: &'a Relay, received: ReceivedCall) -> BoxFuture<'a, Outcome> {
     let ReceivedCall { call, whole: raw, length } = received;
-    let xid = call.header.xid;
-    // In a cluster a call that was unwrapped from RPCSEC_GSS here may also have to be relayed.
-    let unwrapped = (raw.is_none() && server.is_clustered()).then(|| call.arguments.rest());
-    let mut reader = call.arguments;
-    let Ok(header) = CompoundHeader::decode(&mut reader) else {
-        let garbage = ReplyHeader::Accepted(AcceptStatus::GarbageArguments);
-        return Outcome::Reply(garbage.without_results(xid));
-    };
-    let mut builder = ReplyBuilder::begin(xid, &header);
-    if !matches!(header.minor_version, 1 | 2) {
-        builder.status = Status::MinorVersMismatch;
-        return Outcome::WrongVersion(builder.finish(), header.minor_version);
-    }
-    if std::str::from_utf8(&header.tag).is_err() {
-        builder.status = Status::Inval;
-        return Outcome::Reply(builder.finish());
-    }
-    relay.record_compound();
-    // Look up the groups before routing, because the client's home node may change during the wait.
-    let groups = server.groups_of(&call.header.credential).await;
-    if (raw.is_some() || unwrapped.is_some()) && !relay.is_here(server, reader.rest_slice()) {
-        let raw = raw.unwrap_or_else(|| call.header.record(&unwrapped.unwrap_or_default()));
-        let _counted = has_mutation(reader.clone(), header.operations).then(|| relay.load.count_mutation());
-        match Box::pin(relay.route(server, &raw, &reader.rest())).await {
-            Routed::Here => {}
-            Routed::Answered(reply) => return Outcome::Reply(reply),
-            Routed::Nobody => return Outcome::Close,
+    // A block that follows its allocation is built in place. The future of an `async fn` would be copied there.
+    let future = Box::write(Box::new_uninit(), async move {
+        let xid = call.header.xid;
+        // In a cluster a call that was unwrapped from RPCSEC_GSS here may also have to be relayed.
+        let unwrapped = (raw.is_none() && server.is_clustered()).then(|| call.arguments.rest());
+        let mut reader = call.arguments;
+        let Ok(header) = CompoundHeader::decode(&mut reader) else {
+            let garbage = ReplyHeader::Accepted(AcceptStatus::GarbageArguments);
+            return Outcome::Reply(garbage.without_results(xid));
+        };
+        let mut builder = ReplyBuilder::begin(xid, &header);
+        if !matches!(header.minor_version, 1 | 2) {
+            builder.status = Status::MinorVersMismatch;
+            return Outcome::WrongVersion(builder.finish(), header.minor_version);
         }
-    }
-    let caller = relay.caller(call.header.credential, groups);
-    let is_identity_valid = matches_tls_identity(server, &caller, reader.rest_slice());
-    let shape = CallShape { length, operations: header.operations };
-    let mut cx = Context::new(server, &caller, header.minor_version);
-    (cx.callbacks, cx.is_encoding) = (relay.callbacks(), true);
-    cx.admission = Some(Admission::new(&relay.load, length));
-    if let Some(delay) = cx.throttle_delay() {
-        Box::pin(tokio::time::sleep(delay)).await;
-        cx.began = std::time::Instant::now();
-    }
-    let watch = Stopwatch::started(cx.began);
-    let results = ResultCharge::default();
-    Execution {
-        cx,
-        relay,
-        reader,
-        reply: builder,
-        is_identity_valid,
-        slot: None,
-        shape,
-        index: 0,
-        watch,
-        has_waited: false,
-        results,
-        piped: None,
-        usage: Usage::default(),
-        duration: std::time::Duration::ZERO,
-    }
-    .run()
-    .await
+        if std::str::from_utf8(&header.tag).is_err() {
+            builder.status = Status::Inval;
+            return Outcome::Reply(builder.finish());
+        }
+        relay.record_compound();
+        // Look up the groups before routing, because the client's home node may change during the wait.
+        let groups = server.groups_of(&call.header.credential).await;
+        if (raw.is_some() || unwrapped.is_some()) && !relay.is_here(server, reader.rest_slice()) {
+            let raw = raw.unwrap_or_else(|| call.header.record(&unwrapped.unwrap_or_default()));
+            let _counted = has_mutation(reader.clone(), header.operations).then(|| relay.load.count_mutation());
+            match Box::pin(relay.route(server, &raw, &reader.rest())).await {
+                Routed::Here => {}
+                Routed::Answered(reply) => return Outcome::Reply(reply),
+                Routed::Nobody => return Outcome::Close,
+            }
+        }
+        let caller = relay.caller(call.header.credential, groups);
+        let is_identity_valid = matches_tls_identity(server, &caller, reader.rest_slice());
+        let shape = CallShape { length, operations: header.operations };
+        let mut cx = Context::new(server, &caller, header.minor_version);
+        (cx.callbacks, cx.is_encoding) = (relay.callbacks(), true);
+        cx.admission = Some(Admission::new(&relay.load, length));
+        if let Some(delay) = cx.throttle_delay() {
+            Box::pin(tokio::time::sleep(delay)).await;
+            cx.began = std::time::Instant::now();
+        }
+        let watch = Stopwatch::started(cx.began);
+        let results = ResultCharge::default();
+        Execution {
+            cx,
+            relay,
+            reader,
+            reply: builder,
+            is_identity_valid,
+            slot: None,
+            shape,
+            index: 0,
+            watch,
+            has_waited: false,
+            results,
+            piped: None,
+            usage: Usage::default(),
+            duration: std::time::Duration::ZERO,
+        }
+        .run()
+        .await
+    });
+    Box::into_pin(future)
 }
 
 /// A COMPOUND in progress.

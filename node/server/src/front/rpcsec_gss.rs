@@ -49,11 +49,7 @@ pub fn handle<'a>(server: &'a Arc<Server>, relay: &'a Relay, record: Bytes) -> B
         Some(kerberos) if is_gss_call(&record) && !relay.is_relayed() => {
             Box::pin(handle_gss(server, relay, kerberos, record))
         }
-        _ => {
-            // Allocating first lets the compiler build the future in place. `Box::pin` would copy all of it.
-            let call = Box::write(Box::new_uninit(), compound::handle(server, relay, record));
-            Box::into_pin(call)
-        }
+        _ => compound::begin(server, relay, record),
     }
 }
 

@@ -115,24 +115,24 @@ fn wanted_kind(cx: &Context<'_>, args: &OpenArgs, node: &ExportObject) -> Result
 
 /// Whether deciding on a delegation needs a request to the source or to other nodes.
 pub fn needs_rpc(cx: &Context<'_>, args: &OpenArgs, node: &ExportObject) -> bool {
-    match choose_kind(cx, args, node) {
-        Ok(DelegationKind::Write) => true,
-        // The delegation must be registered at other nodes.
-        Ok(DelegationKind::Read) => {
-            cx.server.delegation_registry().is_some() && cx.session().is_ok_and(|session| session.back.is_up())
-        }
-        Err(_) => false,
-    }
+    let needs_rpc = wanted_kind(cx, args, node).is_ok_and(|kind| {
+        // A delegation must be registered at other nodes.
+        kind == DelegationKind::Write || cx.server.delegation_registry().is_some() && can_recall(cx)
+    });
+    needs_rpc && choose_kind(cx, args, node).is_ok()
+}
+
+fn can_recall(cx: &Context<'_>) -> bool {
+    cx.session().is_ok_and(|session| session.back.is_up())
 }
 
 /// Offers a delegation with an OPEN, if that needs no request.
 pub fn offer_now(cx: &Context<'_>, args: &OpenArgs, node: &ExportObject, user: &Credentials) -> OpenDelegation {
-    match choose_kind(cx, args, node) {
-        // In a cluster the delegation would have to be registered first.
-        Ok(_) if cx.server.delegation_registry().is_some() => refuse(args, NoDelegation::Resource(false)),
-        Ok(kind) => delegate(cx, args, node, user, kind, 0),
-        Err(refusal) => refusal,
+    // In a cluster the delegation would have to be registered first.
+    if cx.server.delegation_registry().is_some() || !can_recall(cx) {
+        return wanted_kind(cx, args, node).err().unwrap_or_else(|| refuse(args, NoDelegation::Resource(false)));
     }
+    choose_kind(cx, args, node).map_or_else(|refusal| refusal, |kind| delegate(cx, args, node, user, kind, 0))
 }
 
 /// Like [`offer_now`], but may wait for the source and the registry.
