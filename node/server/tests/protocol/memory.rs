@@ -202,14 +202,14 @@ async fn reads_end_at_their_chunk_while_too_many_wait_for_their_next_one() {
 async fn delegation_is_not_revoked_while_its_return_waits_for_memory() {
     let exports =
         vec![("/slow", no_squash()), ("/data", ExportOptions { delegations: Delegations::Read, ..no_squash() })];
-    let lease = Duration::from_secs(4);
+    let lease = Duration::from_secs(8);
     let lab = Lab::new(exports).in_memory().lease(lease).stall(lease).cached(CachedOptions::default());
     let running = start(&lab).await;
     let other = running.client("other").await;
     let created = value!(done(&other, at_then("data", [create("o", "file", BOTH)])).await, Open);
     done(&other, at_then("data/file", [close(created.stateid)])).await;
     sleep(Duration::from_secs(3)).await;
-    let sessions = writers(&running, "slow", CALLS_MAX).await;
+    let sessions = writers(&running, "slow", CALLS_MAX + 10).await;
     let holder = Holder::connect(running.options("holder", 0), OnRecall::Return, None).await;
     let delegation = holder.read_delegation("file").await;
     done(&holder.session, at_then("slow", [create("o", "own", BOTH)])).await;
