@@ -1,16 +1,27 @@
 //! A compact representation of object keys.
 
-use std::fmt;
+use std::{
+    fmt,
+    hash::{Hash, Hasher},
+};
 
 use forebay_meta::state::FileKey;
 
 /// A 96-bit object key in 12 bytes. Unlike a `u128`, it adds no padding to each slot of a table.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Key([u32; 3]);
 
 impl Key {
     /// The key of no object. A digest is all ones with a probability of 2⁻⁹⁶.
     pub const NONE: Self = Self([u32::MAX; 3]);
+}
+
+/// Hashes one integer. The derived implementation would hash a slice with its length, which takes longer.
+impl Hash for Key {
+    #[inline]
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        state.write_u128((*self).into());
+    }
 }
 
 impl From<u128> for Key {

@@ -500,6 +500,9 @@ impl DirectoryCache {
                 });
             }
         };
+        // The handle is copied first, because moving bytes that have just been written stalls the processor.
+        let mut handle = SourceHandle::new(&[]).expect("an empty handle fits");
+        handle.set(if want_files { file.handle_bytes() } else { &[] }).expect("the bytes came from a valid handle");
         let (state, kind) = (file.state(), Some(file.kind()));
         let fileid = state.attributes.mounted_on_fileid;
         let is_valid = !state.gone && !self.attributes.is_expired(&state);
@@ -522,14 +525,8 @@ impl DirectoryCache {
         let attributes =
             FileAttributes { change: self.attributes.client_change(&state, attributes.change), ..*attributes };
         drop(state);
-        // The handle is filled in last, because each move of it is a call of `memcpy`.
-        let id = ObjectId { fsid: file.fsid(), handle: SourceHandle::new(&[]).expect("an empty handle fits") };
-        let mut entry =
-            DirectoryEntry { cookie, name, fileid, kind, file: Some(Ok(EntryObject::Told { id, attributes })) };
-        if let Some(Ok(EntryObject::Told { id, .. })) = &mut entry.file {
-            id.handle.set(file.handle_bytes()).expect("the bytes came from a valid handle");
-        }
-        sink(entry)
+        let id = ObjectId { fsid: file.fsid(), handle };
+        sink(DirectoryEntry { cookie, name, fileid, kind, file: Some(Ok(EntryObject::Told { id, attributes })) })
     }
 }
 

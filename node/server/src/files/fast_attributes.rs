@@ -213,18 +213,18 @@ fn encode<'a>(
 }
 
 /// Writes an ID as a decimal string.
-#[inline]
+#[inline(always)]
 fn put_id(to: &mut &mut [u8], mut id: u32) {
-    let length = id.checked_ilog10().unwrap_or(0) as usize + 1;
-    to.put_u32(length as u32);
-    to[length..length + 4].fill(0);
-    for digit in to[..length].iter_mut().rev() {
-        (*digit, id) = (b'0' + (id % 10) as u8, id / 10);
+    let (mut digits, mut length) = (0_u128, 0);
+    while id > 0 || length == 0 {
+        (digits, length, id) = (digits << 8 | u128::from(b'0' + (id % 10) as u8), length + 1, id / 10);
     }
-    *to = &mut std::mem::take(to)[length.next_multiple_of(4)..];
+    // One write of the length and the padded digits is quickest. The buffer has room for it.
+    to[..16].copy_from_slice(&(digits << 32 | u128::from((length as u32).swap_bytes())).to_le_bytes());
+    *to = &mut std::mem::take(to)[4 + usize::next_multiple_of(length, 4)..];
 }
 
-#[inline]
+#[inline(always)]
 fn put_opaque(to: &mut &mut [u8], bytes: &[u8]) {
     to.put_u32(bytes.len() as u32);
     to.put_slice(bytes);

@@ -78,6 +78,7 @@ async fn list(cx: &Context<'_>, args: &ReadDirArgs) -> Result<(Bytes, bool), Sta
         mask: args.attributes.intersection(&attributes::readable(cx.minor_version)),
         space_left: space_left.checked_sub(REPLY_OVERHEAD).ok_or(Status::TooSmall)?,
         entries: Writer::new(),
+        bitmap: encode_bitmap(Bitmap::EMPTY),
         last_cookie: args.cookie,
         failed: None,
         has_pending_handle: false,
@@ -100,11 +101,20 @@ async fn list(cx: &Context<'_>, args: &ReadDirArgs) -> Result<(Bytes, bool), Sta
     Ok((if listing.space_left > entries.len() / 8 { Bytes::copy_from_slice(&entries) } else { entries }, end))
 }
 
+/// A bitmap, and its encoding after the longest padding of a name. Nearly all entries of a listing have the same.
+type EncodedBitmap = (Bitmap, Bytes);
+
+#[cold]
+fn encode_bitmap(mask: Bitmap) -> EncodedBitmap {
+    (mask, [&[0; 3], &mask.to_bytes()[..]].concat().into())
+}
+
 struct Listing<'a, 'b> {
     cx: &'a Context<'b>,
     mask: Bitmap,
     space_left: usize,
     entries: Writer,
+    bitmap: EncodedBitmap,
     last_cookie: u64,
     failed: Option<Status>,
     /// An entry has a handle that is not in the metadata store yet.
@@ -126,11 +136,15 @@ impl Listing<'_, '_> {
             self.entries.reserve(self.space_left);
         }
         (self.space_left, self.last_cookie) = (remaining, cookie);
-        self.entries.u32(true.into());
-        self.entries.u64(cookie);
-        self.entries.opaque(name);
-        mask.encode(&mut self.entries);
-        self.entries.opaque(values);
+        // Each append has a cost of its own, so neighbouring fields go together. The values are whole words.
+        self.entries.raw(&(1 << 96 | u128::from(cookie) << 32 | name.len() as u128).to_be_bytes());
+        self.entries.raw(name);
+        if self.bitmap.0 != mask {
+            self.bitmap = encode_bitmap(mask);
+        }
+        self.entries.raw(&self.bitmap.1[(name.len() + 3) % 4..]);
+        self.entries.u32(values.len() as u32);
+        self.entries.raw(values);
         ControlFlow::Continue(())
     }
 
