@@ -34,7 +34,7 @@ use parking_lot::Mutex;
 
 use self::services::{ClusterServices, SecurityServices};
 use crate::{
-    files::{Delegations, Export, Namespace, namespace::NamespaceError},
+    files::{Delegations, Export, Namespace, namespace::NamespaceError, opened::Opened},
     memory::Memory,
     metrics::NfsMetrics,
     state::{
@@ -122,6 +122,8 @@ pub struct Server {
     options: ServerOptions,
     grace: Grace,
     lifecycle: Mutex<Lifecycle>,
+    /// The queue of newly opened small files. See [`open_pin::on_open`](crate::ops).
+    pub(crate) opened: OnceLock<tokio::sync::mpsc::Sender<Opened>>,
     /// The files that are being opened at their sources.
     pub(crate) pinning: Arc<SharedCalls<StateKey>>,
     pub(crate) memory: Memory,
@@ -208,6 +210,7 @@ impl Server {
             is_draining: AtomicBool::new(false),
             mutations: Mutations::default(),
             fencing: OnceLock::new(),
+            opened: OnceLock::new(),
             pinning: Arc::default(),
             memory: Memory::default(),
             free_space: FreeSpaceCache::default(),

@@ -225,7 +225,10 @@ async fn every_node_reports_acl_support_for_a_handle_from_another_node() {
     for node in 0..3 {
         farm.wait("the export is discovered", || farm.export(node, &["list"]).1.contains("/all/tree"));
     }
-    let (handle, _) = opened(&farm.client(0, "first").await, "/all/tree/more", open::ACCESS_READ, 0).await;
+    let first = farm.client(0, "first").await;
+    // A node lists an export before it has reached the source and serves it.
+    forebay_fixtures::retry(&first, &[Status::NoEnt, Status::Delay], || ops::at("/all/tree")).await;
+    let (handle, _) = opened(&first, "/all/tree/more", open::ACCESS_READ, 0).await;
     for node in 1..3 {
         let session = farm.client(node, &format!("client of {node}")).await;
         let request = || vec![ops::putfh(&handle), ops::getattr(&[Attr::SupportedAttrs])];

@@ -197,8 +197,6 @@ pub struct Export {
     pub(crate) metrics: Arc<super::export_metrics::ExportMetrics>,
     /// The table of the namespace that serves the export.
     pub(crate) names: std::sync::OnceLock<Arc<super::name_table::NameTable>>,
-    /// The queue of newly opened small files. Each export has its own, so that a hung source delays no other's pins.
-    pub(crate) opened: Arc<std::sync::OnceLock<tokio::sync::mpsc::Sender<super::opened::Opened>>>,
     refusal_logged: Arc<parking_lot::Mutex<Option<std::time::Instant>>>,
     outage: Option<Arc<dyn OutageLimit>>,
 }
@@ -229,7 +227,6 @@ impl Export {
             volume: volume.into(),
             metrics: Arc::default(),
             names: Default::default(),
-            opened: Arc::default(),
             outage: None,
             refusal_logged: Arc::default(),
         }
@@ -248,7 +245,6 @@ impl Export {
             volume,
             metrics: self.metrics.clone(),
             names: self.names.clone(),
-            opened: self.opened.clone(),
             outage: self.outage.clone(),
             refusal_logged: Arc::default(),
         }
