@@ -25,6 +25,7 @@ use forebay_meta::{
     Command, MetadataError, MetadataStore, Reply,
     state::{Home, Identity, NodeId},
 };
+use forebay_percore::ReadMostly;
 use forebay_proto::{
     limits::{OPERATIONS_MAX, RECORD_MAX},
     nfs4::{ClientId, SessionId, Verifier},
@@ -34,7 +35,7 @@ use parking_lot::Mutex;
 
 use self::services::{ClusterServices, SecurityServices};
 use crate::{
-    files::{Delegations, Export, Namespace, namespace::NamespaceError, opened::Opened},
+    files::{Delegations, Export, ExportId, Namespace, namespace::NamespaceError, opened::Opened},
     memory::Memory,
     metrics::NfsMetrics,
     state::{
@@ -122,8 +123,8 @@ pub struct Server {
     options: ServerOptions,
     grace: Grace,
     lifecycle: Mutex<Lifecycle>,
-    /// The queue of newly opened small files. See [`open_pin::on_open`](crate::ops).
-    pub(crate) opened: OnceLock<tokio::sync::mpsc::Sender<Opened>>,
+    /// The queues of newly opened small files. Each export has its own, so that a hung source delays no other's pins.
+    pub(crate) opened: ReadMostly<ahash::HashMap<ExportId, tokio::sync::mpsc::Sender<Opened>>>,
     /// The files that are being opened at their sources.
     pub(crate) pinning: Arc<SharedCalls<StateKey>>,
     pub(crate) memory: Memory,
@@ -210,7 +211,7 @@ impl Server {
             is_draining: AtomicBool::new(false),
             mutations: Mutations::default(),
             fencing: OnceLock::new(),
-            opened: OnceLock::new(),
+            opened: ReadMostly::default(),
             pinning: Arc::default(),
             memory: Memory::default(),
             free_space: FreeSpaceCache::default(),

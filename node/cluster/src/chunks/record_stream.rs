@@ -13,10 +13,7 @@ use forebay_proto::cluster::frame::Payload;
 use rustls::ExtractedSecrets;
 use tokio::{io::AsyncWrite, net::TcpStream};
 
-use super::{
-    records::{RECORD_MAX, TrafficKey},
-    stream::{ReceiveBuffer, Step},
-};
+use super::records::{RECORD_MAX, TrafficKey};
 
 /// The bytes that are encrypted or decrypted for one system call. They stay in the processor's cache meanwhile.
 const BATCH_BYTES: usize = 256 << 10;
@@ -72,25 +69,25 @@ impl RecordStream {
         })
     }
 
-    /// Receives at least one record's data. It goes into `payload` if that is next and has room for whole records.
+    /// Receives at least one record's data, and returns its length and whether it went into `payload`. It does if that is next
+    /// and has room for whole records.
     pub(super) fn poll_receive(
         &mut self,
         context: &mut Context<'_>,
         input: &mut BytesMut,
         payload: Option<&mut Payload>,
-    ) -> Poll<io::Result<Step>> {
+    ) -> Poll<io::Result<(usize, bool)>> {
         match payload
             .and_then(Payload::unfilled)
             .filter(|buffer| input.is_empty() && Limit::limit(buffer) >= RECORD_MAX)
         {
             Some(buffer) => {
                 let room = Limit::limit(&buffer).min(BATCH_BYTES);
-                let read = self.poll_read(context, buffer.into_inner(), room);
-                read.map_ok(|bytes| Step::of_read(bytes, ReceiveBuffer::Payload))
+                self.poll_read(context, buffer.into_inner(), room).map_ok(|bytes| (bytes, true))
             }
             None => {
                 input.reserve(RECORD_MAX);
-                self.poll_read(context, input, RECORD_MAX).map_ok(|bytes| Step::of_read(bytes, ReceiveBuffer::Input))
+                self.poll_read(context, input, RECORD_MAX).map_ok(|bytes| (bytes, false))
             }
         }
     }

@@ -177,7 +177,7 @@ pub(super) enum Step {
 
 impl Step {
     /// The result of a read that returned `bytes`.
-    pub(super) fn of_read(bytes: usize, into: ReceiveBuffer) -> Self {
+    fn of_read(bytes: usize, into: ReceiveBuffer) -> Self {
         if bytes == 0 { Self::End } else { Self::Received { bytes, into } }
     }
 }
@@ -302,7 +302,11 @@ impl Wire {
             Stream::Plain(stream) => poll_read(stream, context, &mut self.input, payload),
             Stream::Tls(stream) => poll_read(stream, context, &mut self.input, payload),
             Stream::Kernel(stream) => poll_read(stream, context, &mut self.input, payload),
-            Stream::Records(stream) => stream.poll_receive(context, &mut self.input, payload),
+            Stream::Records(stream) => {
+                stream.poll_receive(context, &mut self.input, payload).map_ok(|(bytes, is_payload)| {
+                    Step::of_read(bytes, if is_payload { ReceiveBuffer::Payload } else { ReceiveBuffer::Input })
+                })
+            }
         }
     }
 

@@ -60,14 +60,7 @@ pub(crate) fn on_open_by(
         return;
     }
     if node.file.is_small() {
-        let queue = node.export.opened.get_or_init(|| {
-            let (sender, receiver) = mpsc::channel(QUEUE_MAX);
-            tokio::spawn(permanent("the pinning of open files", pin_small_files(Arc::downgrade(server), receiver)));
-            sender
-        });
-        // If the queue is full, a file that is removed through this node is still silly-renamed.
-        let _ = queue.try_send(Opened { at: Instant::now(), node: node.clone(), user, reads, client });
-        return;
+        return enqueue(server, Opened { at: Instant::now(), node: node.clone(), user, reads, client });
     }
     if reads {
         node.volume().tell_access(&user, &node.file);
@@ -76,6 +69,24 @@ pub(crate) fn on_open_by(
         let (server, node) = (Arc::downgrade(server), node.clone());
         tokio::spawn(async move { pin_file(&server, &node, &user).await });
     }
+}
+
+/// If the export's queue is full, a file that is removed through this node is still silly-renamed.
+fn enqueue(server: &Arc<Server>, opened: Opened) {
+    let export = opened.node.export.id();
+    if let Some(queue) = server.opened.read().get(&export) {
+        return drop(queue.try_send(opened));
+    }
+    let tree = server.namespace.tree();
+    let mut queues = server.opened.write();
+    // The tasks of removed exports end with their queues.
+    queues.retain(|id, _| tree.export(*id).is_some());
+    let queue = queues.entry(export).or_insert_with(|| {
+        let (sender, receiver) = mpsc::channel(QUEUE_MAX);
+        tokio::spawn(permanent("the pinning of open files", pin_small_files(Arc::downgrade(server), receiver)));
+        sender
+    });
+    drop(queue.try_send(opened));
 }
 
 async fn pin_small_files(server: Weak<Server>, queue: mpsc::Receiver<Opened>) {
