@@ -181,7 +181,7 @@ impl DataCache {
             return None;
         }
         // Both calls would lock the file again.
-        let is_isolated = size > CHUNK && self.record_read(None, file, offset, count as u64);
+        let is_isolated = size > CHUNK && self.record_read(None, file, offset, count as u64, now);
         if has_unread {
             self.count_ram(file, key.index, end - offset, is_isolated);
         } else {
@@ -251,7 +251,7 @@ impl DataCache {
         if offset >= size || count == 0 {
             return Ok((Bytes::new(), offset >= size));
         }
-        let is_isolated = self.record_read(Some(user), file, offset, count as u64);
+        let is_isolated = self.record_read(Some(user), file, offset, count as u64, Instant::now());
         let end = size.min(offset + count as u64);
         let indices = offset / CHUNK..(end - 1) / CHUNK + 1;
         let mut parts = Vec::with_capacity(2);

@@ -45,6 +45,7 @@ impl DataCache {
         file: &CachedFile,
         offset: u64,
         count: u64,
+        now: Instant,
     ) -> bool {
         let (indices, is_streaming) = {
             let mut state = file.state();
@@ -56,6 +57,7 @@ impl DataCache {
             if user.is_some() && cold.reads_as.as_ref() != user {
                 cold.reads_as = user.cloned();
             }
+            cold.reads.begin_read(now);
             (cold.reads.on_read(offset, count, size, CHUNK, self.readahead_max()), cold.reads.is_streaming())
         };
         if !indices.is_empty()

@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 
 /// The number of streams tracked in one file, since several clients may read it at different offsets.
 const STREAMS_MAX: usize = 4;
+/// A file's streams end when it has not been read for this long. That outlasts the stall of a failover.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of consecutive reads that starts read-ahead.
 const RUN_MIN: u32 = 2;
 /// The same for reads that skip more than a third of their range.
@@ -37,6 +39,7 @@ pub struct ReadStreams {
     streams: Vec<Stream>,
     /// A bit for each of the first 64 chunks that has been read.
     touched: u64,
+    last_read: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -61,6 +64,13 @@ struct Stream {
 }
 
 impl ReadStreams {
+    /// Records the time of the next read. After a long pause that read is another job's, and continues no stream.
+    pub(crate) fn begin_read(&mut self, now: Instant) {
+        if self.last_read.replace(now).is_some_and(|last| now.saturating_duration_since(last) >= STREAM_TIMEOUT) {
+            self.streams.clear();
+        }
+    }
+
     /// Records a read of `count` bytes at `offset`, in a file of `size` bytes with chunks of `chunk` bytes. Returns the
     /// chunks to fetch now, at most `limit` ahead, and usually none.
     pub fn on_read(&mut self, offset: u64, count: u64, size: u64, chunk: u64, limit: u64) -> Vec<u64> {
@@ -195,10 +205,11 @@ impl Stream {
             // A read that continues exactly closes the gaps of earlier seeks.
             self.start = self.start.max(self.end.saturating_sub(self.bytes));
         }
-        (self.start, self.bytes) = (self.start.min(offset), self.bytes.saturating_add(count));
+        (self.start, self.end) = (self.start.min(offset), self.end.max(offset + count));
+        // Clients that all read one header make no progress.
+        self.bytes = self.bytes.saturating_add(count).min(self.end - self.start);
         self.run = self.run.saturating_add(1);
         self.last = offset;
-        self.end = self.end.max(offset + count);
         if !self.is_established() {
             self.ramp = 0;
             return Vec::new();

@@ -60,6 +60,39 @@ async fn many_streams_fetch_each_byte_once() {
 }
 
 #[apply(in_virtual_time)]
+async fn unrelated_reads_of_a_file_do_not_form_a_stream() {
+    const TILE: u64 = 128 << 10;
+    let bench = bench(512 * MIB, 2, 100 * MIB, options()).await;
+    // Jobs that read neighbouring tiles a minute apart, and clients that all read the same header.
+    for (file, step, pause) in [(0, TILE, 60), (1, 0, 0)] {
+        let file = find(&bench, file).await;
+        for job in 0..8 {
+            bench.read(&file, job * step, TILE as usize).await;
+            tokio::time::sleep(Duration::from_secs(pause)).await;
+        }
+        bench.settle().await;
+        assert_eq!(take_fetched(&bench), MIB, "step {step}, pause {pause}");
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn evicted_file_is_read_ahead_for_its_next_reader() {
+    let cache = Cache::open(CacheOptions::ram(128 * MIB)).unwrap();
+    let bench = Bench::with_cache("test://x", options(), cache.clone()).await;
+    bench.files.create("d0/f0", Content::File { size: 100 * MIB, extents: [].into() });
+    bench.settle().await;
+    let file = find(&bench, 0).await;
+    for job in 0..2 {
+        for index in 0..3 {
+            bench.read(&file, index * MIB, MIB as usize).await;
+        }
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        assert!(take_fetched(&bench) >= 6 * MIB, "job {job}");
+        cache.remove_file(file.key()).await;
+    }
+}
+
+#[apply(in_virtual_time)]
 async fn random_opens_of_cold_files_stop_wasting_the_source() {
     const SIZE: u64 = 250 << 10;
     let bench = bench(32 * MIB, 5000, SIZE, options()).await;
