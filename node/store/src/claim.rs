@@ -18,6 +18,8 @@ pub struct StoredChunk {
     /// Clients have read it more than once.
     pub was_reread: bool,
     pub is_pinned: bool,
+    /// It is a copy of another node's chunk, and no client has read it since it became one.
+    pub is_copy: bool,
     /// See [`Cache::set_offered`](crate::Cache::set_offered).
     pub is_offered: bool,
 }

@@ -74,6 +74,15 @@ impl Cache {
         self.stores.running().for_each(|store| store.demote(&key));
     }
 
+    /// Records that a copy has lost its original. It counts as reused again, and is due to be offered.
+    pub fn promote(&self, key: &ChunkKey) {
+        let key = self.inherited.key(key);
+        for store in self.stores.running() {
+            store.renew_claim(&key, Claim::Reused);
+            store.set_offered(&key, false);
+        }
+    }
+
     /// Whether to fetch a chunk that another node offers. If it is stored already, the claim applies to that.
     pub fn wants(&self, key: &ChunkKey, claim: Claim) -> bool {
         let key = self.inherited.key(key);

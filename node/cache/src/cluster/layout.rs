@@ -12,9 +12,8 @@ use crate::CHUNK;
 
 /// The successors that are always searched. They have owned the stripe while its owner was restarting.
 const SUCCESSORS: usize = 2;
-/// The most nodes that are searched for one chunk, and the most draining ones among them.
+/// The most nodes that are searched for one chunk.
 const SEARCHED_MAX: usize = 16;
-const DRAINING_MAX: usize = 4;
 
 /// A stripe of a file.
 pub(super) type Place = (FileKey, Stripe);
@@ -69,6 +68,15 @@ impl Layout {
         self.zone(node) != self.zone(self.view.me)
     }
 
+    pub(super) fn is_member(&self, node: NodeId) -> bool {
+        self.ring.members().iter().any(|(member, _)| *member == node)
+    }
+
+    /// Whether a node is in the ring or draining, and so may be searched.
+    pub(super) fn is_live(&self, node: NodeId) -> bool {
+        self.is_member(node) || self.view.nodes.get(&node).is_some_and(|record| record.state == NodeState::Draining)
+    }
+
     pub(super) fn owner(&self, (file, stripe): Place) -> NodeId {
         self.ring.stripe_owner(file, stripe)
     }
@@ -102,13 +110,26 @@ impl Layout {
             }
         }
         nodes.extend(self.copy_holder(place));
-        let draining = self.view.nodes.iter().filter(|(_, record)| record.state == NodeState::Draining);
-        nodes.extend(draining.map(|(node, _)| *node).take(DRAINING_MAX));
         nodes.retain(|node| *node != self.view.me);
         // The oldest nodes have had the most.
         nodes.sort_unstable();
         nodes.dedup();
+        let draining = self.view.nodes.iter().filter(|(_, record)| record.state == NodeState::Draining);
+        let others = draining.map(|(node, _)| *node).filter(|node| *node != self.view.me && !nodes.contains(node));
+        nodes.extend(others.take(SEARCHED_MAX).collect::<Vec<_>>());
         nodes.truncate(SEARCHED_MAX);
         nodes
+    }
+}
+
+#[cfg(test)]
+impl Layout {
+    /// The layout of these nodes in one zone, as node 1 sees it.
+    pub(super) fn of_nodes(nodes: &[u64]) -> Self {
+        use forebay_proto::cluster::{RingEpoch, Weight};
+
+        let members: Vec<_> = nodes.iter().map(|node| (NodeId(*node), Weight::STANDARD)).collect();
+        let view = View::if_changed(&forebay_meta::state::State::default(), (NodeId(1), 1), None).unwrap();
+        Self { ring: Arc::new(Ring::new(RingEpoch(1), &members).unwrap()), view: Arc::new(view), has_zones: false }
     }
 }

@@ -4,8 +4,8 @@
 //! respond is left out until it answers a probe, so it delays few misses.
 
 use std::{
-    collections::{BTreeMap, HashMap},
-    sync::Arc,
+    collections::{BTreeMap, HashMap, HashSet},
+    sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 
@@ -78,8 +78,8 @@ struct Holder {
 pub(crate) struct Search {
     coherence: Arc<Coherence>,
     peers: Arc<dyn ChunkPeers>,
-    /// The nodes that have failed to respond, each with the time of its next probe.
-    silent: Mutex<HashMap<NodeId, Instant>>,
+    /// The nodes that have failed to respond. Each has a task that probes it.
+    silent: Mutex<HashSet<NodeId>>,
     /// The nodes that have been late with a chunk, each with the time until which it is left out.
     slow: Mutex<HashMap<NodeId, Instant>>,
     pub(super) cross_zone: CrossZoneMeter,
@@ -160,33 +160,38 @@ impl Search {
     }
 
     /// `None` if the node does not know the request. One that fails to respond has nothing.
-    async fn ask(&self, node: NodeId, request: &Holdings) -> Option<Vec<Option<(u64, u32)>>> {
+    async fn ask(self: &Arc<Self>, node: NodeId, request: &Holdings) -> Option<Vec<Option<(u64, u32)>>> {
         let timeout = hedge_after(&*self.peers, node);
-        let reply = rpc::call_with_timeout(&**self.coherence.control(), node, request, timeout).await;
-        match reply {
+        match rpc::call_with_timeout(&**self.coherence.control(), node, request, timeout).await {
             Err(error) if !error.is_unknown_topic() => {
-                self.silent.lock().insert(node, Instant::now() + PROBE_INTERVAL);
+                if self.silent.lock().insert(node) {
+                    tokio::spawn(Self::probe(Arc::downgrade(self), node));
+                }
                 Some(Vec::new())
             }
-            reply => {
-                self.silent.lock().remove(&node);
-                reply.ok()
+            reply => reply.ok(),
+        }
+    }
+
+    /// Keeps a node among the silent ones until it responds or has left.
+    async fn probe(search: Weak<Self>, node: NodeId) {
+        loop {
+            tokio::time::sleep(PROBE_INTERVAL).await;
+            let Some(this) = search.upgrade() else { return };
+            let (request, timeout) = (Holdings(Vec::new()), hedge_after(&*this.peers, node));
+            let reply = rpc::call_with_timeout(&**this.coherence.control(), node, &request, timeout).await;
+            let is_live = Layout::of(&this.coherence).is_some_and(|layout| layout.is_live(node));
+            if !is_live || !reply.is_err_and(|error| !error.is_unknown_topic()) {
+                this.silent.lock().remove(&node);
+                return;
             }
         }
     }
 
-    /// Whether a node may be asked. Otherwise this starts a probe if one is due.
-    fn responds(self: &Arc<Self>, node: NodeId) -> bool {
-        let (mut silent, mut slow, now) = (self.silent.lock(), self.slow.lock(), Instant::now());
+    /// Whether a node may be asked.
+    fn responds(&self, node: NodeId) -> bool {
+        let (mut slow, now) = (self.slow.lock(), Instant::now());
         slow.retain(|_, until| now < *until);
-        // A node that has left is not asked for again.
-        silent.retain(|_, due| now < *due + Holdings::TIMEOUT);
-        let Some(due) = silent.get_mut(&node) else { return !slow.contains_key(&node) };
-        if *due <= now {
-            *due = now + Holdings::TIMEOUT;
-            let this = self.clone();
-            tokio::spawn(async move { this.ask(node, &Holdings(Vec::new())).await });
-        }
-        false
+        !slow.contains_key(&node) && !self.silent.lock().contains(&node)
     }
 }

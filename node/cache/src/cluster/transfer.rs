@@ -44,6 +44,8 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 const SCAN_SHARE: u32 = 100;
 /// Copies follow a new ring after this long, so that a restart moves nothing.
 const RING_SETTLING: Duration = Duration::from_secs(60);
+/// They follow after this long even if the ring keeps changing.
+const RING_SETTLING_MAX: Duration = Duration::from_secs(300);
 /// A node that leaves offers its chunks up to this many times, because receivers may fail or leave too.
 const PASSES_MAX: usize = 3;
 /// The pauses before an offer that has failed is repeated.
@@ -140,6 +142,26 @@ impl Outbox {
         chunks.push(chunk);
         *bytes += u64::from(chunk.length);
         chunks.len() == OFFER_CHUNKS || *bytes >= OFFER_BYTES
+    }
+}
+
+/// Decides when second copies follow a changed ring.
+#[derive(Default)]
+struct Settling {
+    epoch: Option<u64>,
+    /// The times of the first and the latest change that the copies have not followed.
+    changes: Option<(Instant, Instant)>,
+}
+
+impl Settling {
+    /// Records the current ring epoch, and returns whether the copies should follow it now.
+    fn observe(&mut self, epoch: u64, now: Instant) -> bool {
+        if self.epoch.replace(epoch).is_some_and(|earlier| earlier != epoch) {
+            self.changes = Some((self.changes.map_or(now, |(first, _)| first), now));
+        }
+        self.changes
+            .take_if(|(first, latest)| now >= (*latest + RING_SETTLING).min(*first + RING_SETTLING_MAX))
+            .is_some()
     }
 }
 
@@ -254,19 +276,34 @@ impl Transfers {
     pub async fn keep_copies(&self) {
         // The ring and the era for which the offered chunks have been offered.
         let (mut basis, mut era) = (None::<Layout>, self.cache.era());
-        let (mut latest, mut pause) = ((0, Instant::now()), SCAN_INTERVAL);
+        let (mut settling, mut pause) = (Settling::default(), SCAN_INTERVAL);
         loop {
             tokio::time::sleep(pause).await;
             let Some(layout) = Layout::of(&self.coherence).filter(|_| !self.is_leaving.load(Relaxed)) else { continue };
-            let epoch = layout.ring.epoch().0;
-            if epoch != latest.0 {
-                latest = (epoch, Instant::now());
+            basis.get_or_insert_with(|| layout.clone());
+            let has_settled = settling.observe(layout.ring.epoch().0, Instant::now());
+            let earlier = has_settled.then(|| basis.replace(layout.clone())).flatten();
+            if let Some(earlier) = &earlier {
+                self.promote_orphans(&layout, earlier).await;
             }
-            let is_outdated = basis.get_or_insert_with(|| layout.clone()).ring.epoch().0 != epoch;
-            let earlier = (is_outdated && latest.1.elapsed() >= RING_SETTLING).then(|| basis.replace(layout.clone()));
             let renews_pins = std::mem::replace(&mut era, self.cache.era()) != era;
-            let busy = self.offer_copies(&layout, earlier.flatten().as_ref(), renews_pins).await;
+            let busy = self.offer_copies(&layout, earlier.as_ref(), renews_pins).await;
             pause = SCAN_INTERVAL.max(busy * SCAN_SHARE);
+        }
+    }
+
+    /// Makes the copies whose stripe owner has left reused chunks again, so that they are offered and get a second copy.
+    async fn promote_orphans(&self, layout: &Layout, earlier: &Layout) {
+        let former = earlier.ring.members().iter().map(|(node, _)| *node);
+        let gone: BTreeSet<NodeId> = former.filter(|node| !layout.is_member(*node)).collect();
+        if gone.is_empty() {
+            return;
+        }
+        for batch in self.cache.scan(|chunk| chunk.is_copy) {
+            let keys = batch.iter().map(|chunk| &chunk.key);
+            keys.filter(|key| gone.contains(&earlier.owner(place_of(key.file, key.index))))
+                .for_each(|key| self.cache.promote(key));
+            tokio::task::yield_now().await;
         }
     }
 
@@ -283,7 +320,7 @@ impl Transfers {
             (!chunk.is_offered || has_moved || chunk.is_pinned && renews_pins) && chunk.copy_claim().is_some()
         });
         // A node that is out of the ring, as in a quarantine, owns its chunks again when it returns.
-        let is_member = layout.ring.members().iter().any(|(node, _)| *node == self.coherence.me());
+        let is_member = layout.is_member(self.coherence.me());
         let send = async |outbox: &mut Outbox| {
             for chunk in self.send(outbox).await {
                 self.cache.set_offered(&chunk.key(), true);
@@ -393,12 +430,51 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn senders_share_the_fetches_of_a_receiver() {
+    fn node() -> (tempfile::TempDir, Arc<Busy>, Arc<Transfers>) {
         let (directory, peers) = (tempfile::tempdir().unwrap(), Arc::new(Busy(Arc::default())));
         let store = Some(StoreOptions { bytes: Some(256 << 20), ..StoreOptions::at(directory.path()) });
         let cache = Cache::open(CacheOptions { store, ..CacheOptions::ram(1 << 20) }).unwrap();
         let transfers = Transfers::new(cache, peers.clone(), Coherence::new(NodeId(1), 1, peers.clone()));
+        (directory, peers, transfers)
+    }
+
+    #[test]
+    fn copies_follow_a_ring_that_has_settled_or_that_never_settles() {
+        let start = Instant::now();
+        let followed = |epoch_at: fn(u64) -> u64| {
+            let mut settling = Settling::default();
+            (0..700).filter(|at| settling.observe(epoch_at(*at), start + Duration::from_secs(*at))).collect::<Vec<_>>()
+        };
+        assert!(followed(|_| 7).is_empty());
+        assert_eq!(followed(|at| (at / 10).min(2)), [80]);
+        assert_eq!(followed(|at| at / 40), [340, 660]);
+    }
+
+    #[tokio::test]
+    async fn copies_whose_stripe_owner_has_left_are_due_for_a_copy_of_their_own() {
+        let ((_directory, _, transfers), earlier) = (node(), Layout::of_nodes(&[1, 2, 3, 4]));
+        let (cache, placement) = (&transfers.cache, Placement { durable: true, ..Placement::default() });
+        let files =
+            |owner| (1..200).filter(|file| earlier.owner(place_of(*file, 0)) == NodeId(owner)).collect::<Vec<_>>();
+        for (file, claim) in files(2).into_iter().chain(files(3)).zip([Claim::Copy, Claim::HotCopy].repeat(100)) {
+            let key = ChunkKey { file, version: 1, index: 0 };
+            cache.receive(key, Bytes::from_static(b"data"), placement, claim).await;
+            cache.flush().await.unwrap();
+            cache.set_offered(&key, true);
+        }
+        for (nodes, expected) in [([1, 2, 3, 4, 5].as_slice(), Vec::new()), (&[1, 3, 4, 5], files(2))] {
+            transfers.promote_orphans(&Layout::of_nodes(nodes), &earlier).await;
+            let due = cache.scan(|chunk| !chunk.is_offered && chunk.copy_claim().is_some());
+            assert_eq!(
+                due.flatten().map(|chunk| chunk.key.file).collect::<BTreeSet<_>>(),
+                BTreeSet::from_iter(expected)
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn senders_share_the_fetches_of_a_receiver() {
+        let (_directory, peers, transfers) = node();
         let chunk = |index| Offered { file: 1, version: 1, index, length: 1, export: 1, expires: None, claim: 1 };
         for (senders, chunks, expected) in [(1, 32, 8), (4, 32, 8), (12, 32, 12), (4, 512, 32)] {
             let mut offers = VecDeque::new();

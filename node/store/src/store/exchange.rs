@@ -36,6 +36,7 @@ impl Store {
                 uses: chunk.uses(now) as u8,
                 was_reread: chunk.was_reread(),
                 is_pinned: chunk.pinned(),
+                is_copy: chunk.is_copy(),
                 is_offered: chunk.is_offered(),
             };
             core.index.of_shard(shard).map(describe).filter(|it| it.key.index != MARKER_INDEX && select(it)).collect()

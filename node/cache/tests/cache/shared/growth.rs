@@ -53,6 +53,19 @@ async fn growth_from_3_to_32_nodes_fetches_nothing_again() {
 }
 
 #[apply(in_virtual_time)]
+async fn draining_nodes_are_searched_after_their_rings_are_forgotten() {
+    let mut cluster = warm(10).await;
+    (3..=10).for_each(|node| cluster.leave(NodeId(node)));
+    for node in 11..=22 {
+        cluster.join(NodeId(node), options(Consistency::Scratch)).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        cluster.shut_down(NodeId(node));
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    assert_eq!(read_all(&cluster, 0..FILES).await, 0.0);
+}
+
+#[apply(in_virtual_time)]
 async fn open_by_name_at_any_node_fetches_nothing_again_after_growth() {
     for (reader, has_names) in (2..=5).flat_map(|node| [(node, false), (node, true)]) {
         let mut cluster = warm(1).await;
@@ -108,4 +121,23 @@ async fn node_that_ignores_the_search_delays_only_the_first_miss_of_each_other_n
     let began = Instant::now();
     read_all(&cluster, 0..FILES).await;
     assert!((4..6).contains(&began.elapsed().as_secs()), "{:?}", began.elapsed());
+}
+
+#[apply(in_virtual_time)]
+async fn silent_node_is_left_out_however_rare_misses_are_until_it_responds() {
+    let mut cluster = warm(1).await;
+    cluster.join(NodeId(2), options(Consistency::Scratch)).await;
+    cluster.wait_converged().await;
+    *cluster.net.hangs.lock().unwrap() = Some((NodeId(1), Topic::Holdings));
+    let mut delayed = 0;
+    for first in (0..100).step_by(10) {
+        let began = Instant::now();
+        read_all(&cluster, first..first + 10).await;
+        delayed += u32::from(began.elapsed() >= Duration::from_secs(1));
+        tokio::time::sleep(Duration::from_secs(20)).await;
+    }
+    assert_eq!(delayed, 1);
+    *cluster.net.hangs.lock().unwrap() = None;
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    assert_eq!(read_all(&cluster, 100..FILES).await, 0.0);
 }
