@@ -30,6 +30,8 @@ const CHURN_INTERVAL: Duration = Duration::from_secs(150);
 const DRAIN_STALL: f64 = 1.0;
 const CRASH_STALL: f64 = 6.0;
 const GREY_STALL: f64 = 17.0;
+/// Between events, calls wait only for the link, which is saturated while the cache is cold. None may wait for a timeout.
+pub(super) const USUAL_STALL: f64 = CRASH_STALL;
 
 type Step<'net> = fn(&mut Day<'net>) -> Result<()>;
 

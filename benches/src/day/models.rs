@@ -1,6 +1,6 @@
 //! What the source would have sent for the same reads, with other caches in place of the cluster.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use forebay_chaos::lab::cluster::STORE_BYTES;
 
@@ -35,12 +35,15 @@ pub(super) struct Totals {
     pub(super) ideal: u64,
     /// An S3-FIFO cache on each node, for that node's clients, which is lost with the node.
     pub(super) independent: u64,
+    /// A cache that never evicts, and so fetches each chunk once.
+    pub(super) unlimited: u64,
 }
 
 /// Returns the totals at the end of each placement.
 pub(super) fn simulate<'a>(reads: &[ChunkRead], placements: impl Iterator<Item = &'a Placement>) -> Vec<Totals> {
     let (mut ideal, mut independent) = (S3Fifo::default(), HashMap::<Option<usize>, S3Fifo>::new());
     let (mut reads, mut totals, mut homes) = (reads.iter().peekable(), Totals::default(), BTreeMap::new());
+    let mut fetched = HashSet::new();
     let advance = |placement: &Placement| {
         // A client that is reconnecting counts at its previous node.
         homes.extend(&placement.homes);
@@ -50,6 +53,7 @@ pub(super) fn simulate<'a>(reads: &[ChunkRead], placements: impl Iterator<Item =
                     * read.size
             };
             totals.no_cache += read.bytes;
+            totals.unlimited += u64::from(fetched.insert(read.chunk)) * read.size;
             totals.ideal += fetch(&mut ideal, placement.nodes.len());
             totals.independent += fetch(independent.entry(homes.get(&read.client).copied()).or_default(), 1);
         }
@@ -70,7 +74,7 @@ mod tests {
         let two = Placement { until_us: 1, nodes: vec![0, 1], homes: [(0, 0), (1, 1)].into() };
         let one = Placement { until_us: 2, nodes: vec![0], ..Placement::default() };
         let totals = simulate(&reads, [two, one].iter());
-        assert_eq!(totals[0], Totals { no_cache: 4, ideal: 2 * size, independent: 4 * size });
-        assert_eq!(totals[1], Totals { no_cache: 6, ideal: 3 * size, independent: 5 * size });
+        assert_eq!(totals[0], Totals { no_cache: 4, ideal: 2 * size, independent: 4 * size, unlimited: 2 * size });
+        assert_eq!(totals[1], Totals { no_cache: 6, ideal: 3 * size, independent: 5 * size, unlimited: 2 * size });
     }
 }

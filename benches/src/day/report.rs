@@ -14,7 +14,7 @@ use forebay_chaos::{
 
 use super::{
     CHECKERS, CLIENTS, KERNELS, LINK_RATE, ROUND_TRIP, USERS,
-    fleet::{DAY, Event, WORKING_SET_BYTES},
+    fleet::{DAY, Event, USUAL_STALL, WORKING_SET_BYTES},
     models::{self, ChunkRead, Totals},
     monitor::{Sample, Usage},
     page,
@@ -60,7 +60,7 @@ impl Run {
         let outcome = failure.map_or("none was needed".into(), |error| error.to_string().lines().take(1).collect());
         part.targets.push(Target::new("no operator action", outcome, failure.is_none()));
         self.add_invariants(&mut part);
-        self.add_traffic(&mut part, totals.last().copied().unwrap_or_default());
+        self.add_traffic(&mut part, &totals);
         self.add_stalls(&mut part);
         self.add_resources(&mut part);
         add_waits(&mut part, &report);
@@ -87,21 +87,32 @@ impl Run {
         part.targets.push(Target::new("no panic", format!("{panics} at most on a node"), panics == 0.0));
     }
 
-    fn add_traffic(&self, part: &mut Part, totals: Totals) {
+    fn add_traffic(&self, part: &mut Part, history: &[Totals]) {
         let cluster = self.samples.last().map_or(0.0, |sample| sample.source_bytes);
+        let totals = history.last().copied().unwrap_or_default();
         let mut table = Table::new("File data from the source", &["cache", "bytes", "mean rate", "Forebay needs"]);
         for (name, total) in [
             ("Forebay", cluster),
             ("none", totals.no_cache as f64),
             ("an independent cache on each node, simulated", totals.independent as f64),
             ("one cache of the fleet's size that never fails, simulated", totals.ideal as f64),
+            ("one cache of unlimited size, simulated", totals.unlimited as f64),
         ] {
             table.row([name.into(), bytes(total), rate(total / self.seconds), format!("{:.2} times", cluster / total)]);
         }
         part.tables.push(table);
-        let (ratio, what) =
-            (cluster / totals.ideal as f64, format!("at most {IDEAL_FACTOR} times the source bytes of one cache"));
-        part.targets.push(Target::new(&what, format!("{ratio:.2} times"), ratio <= IDEAL_FACTOR));
+        let mut compare = |period: &str, ratio: f64| {
+            let what = format!("at most {IDEAL_FACTOR} times the source bytes of one cache{period}");
+            part.targets.push(Target::new(&what, format!("{ratio:.2} times"), ratio <= IDEAL_FACTOR));
+        };
+        compare("", cluster / totals.ideal as f64);
+        // The calm hours of a long run must not hide the day's changes of the fleet.
+        let is_after_day = |(sample, _): &(&Sample, _)| u128::from(sample.placement.until_us) >= DAY.as_micros();
+        if self.plan.seconds > DAY.as_secs()
+            && let Some((sample, totals)) = self.samples.iter().zip(history).find(is_after_day)
+        {
+            compare(" in the first 30 minutes", sample.source_bytes / totals.ideal as f64);
+        }
     }
 
     fn add_stalls(&self, part: &mut Part) {
@@ -134,9 +145,10 @@ impl Run {
             String::new(),
             String::new(),
             time(seconds(usual)),
-            String::new(),
+            time(USUAL_STALL),
             usual_call,
         ]);
+        exceeded.extend((seconds(usual) > USUAL_STALL).then(|| format!("at other times: {}", time(seconds(usual)))));
         part.tables.push(table);
         let measured = if exceeded.is_empty() { format!("{} events", faults.len()) } else { exceeded.join("; ") };
         part.targets.push(Target::new("no stall beyond its event's limit", measured, exceeded.is_empty()));
