@@ -62,6 +62,9 @@ async fn draining_nodes_are_searched_after_their_rings_are_forgotten() {
         cluster.shut_down(NodeId(node));
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
+    // One more node also gives most files another reader, which lacks them in its RAM.
+    cluster.join(NodeId(23), options(Consistency::Scratch)).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(read_all(&cluster, 0..FILES).await, 0.0);
 }
 
