@@ -186,7 +186,7 @@ impl DataCache {
     ) -> bool {
         let (key, index) = (file.key().into(), target.key.index);
         // The use of a predicted file is reported with its OPEN, and that of any other chunk with its first READ.
-        let is_open = matches!(mechanism, Mechanism::ReadAhead | Mechanism::WholeFile);
+        let is_open = matches!(mechanism, Mechanism::ReadAhead | Mechanism::WholeFile | Mechanism::OpenedHead);
         let item = if is_open { Item::Chunk(key, index) } else { Item::Head(key) };
         let cost = match fill {
             Fill::Stream => Some(Cost::default()),

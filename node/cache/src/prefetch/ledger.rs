@@ -33,10 +33,10 @@ const WHOLE_FILES_MAX: u64 = 256 << 20;
 /// Below this the allowances shrink with the square of the capacity, down to the minimum. Waste evicts a larger share of a
 /// small cache, and what it evicts there is hotter.
 const FULL_ALLOWANCE_CAPACITY: u64 = 2 << 30;
-const ALLOWANCE_MIN: u64 = 4 << 20;
+const ALLOWANCE_MIN: u64 = 2 << 20;
 /// Data that is used repays its allowance, and `1 / USE_SHARE` more. Data that missed earns each mechanism
-/// `1 / MISS_SHARE`, with which it finds out whether its guesses have become right. Five mechanisms fetch data, so that
-/// wastes at most a 32nd of what clients need from the source.
+/// `1 / MISS_SHARE`, with which it finds out whether its guesses have become right. Six mechanisms guess data, so that
+/// wastes less than a 25th of what clients need from the source.
 const USE_SHARE: u64 = 10;
 const MISS_SHARE: u64 = 160;
 /// The allowance for whole chunks that are fetched for isolated small reads.
@@ -82,6 +82,8 @@ pub(crate) enum Mechanism {
     InOrder,
     /// The rest of a file after scattered reads. Sequential readers, who use all of it, do not pay for that.
     WholeFile,
+    /// The first chunk of a file whose OPEN waits. They do not pay for that either.
+    OpenedHead,
 }
 
 impl Mechanism {
@@ -91,7 +93,8 @@ impl Mechanism {
 }
 
 /// The metric labels, in the order of [`Mechanism`].
-const LABELS: [&str; 8] = ["directory", "siblings", "tree", "history", "refresh", "readahead", "siblings", "readahead"];
+const LABELS: [&str; 9] =
+    ["directory", "siblings", "tree", "history", "refresh", "readahead", "siblings", "readahead", "readahead"];
 
 /// Totals of the objects, listings and chunks that were prefetched.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

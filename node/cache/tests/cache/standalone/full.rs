@@ -142,6 +142,27 @@ async fn useful_read_ahead_does_not_pay_for_wrong_guesses_in_a_cache_with_room()
 }
 
 #[apply(in_virtual_time)]
+async fn sequential_readers_do_not_pay_for_first_chunks_that_opens_leave_unread() {
+    let (bench, user) = (bench(256 * MIB, 0, 0, options()).await, superuser());
+    for file in 0..100 {
+        bench.files.create(&format!("d{file}/f"), Content::File { size: 32 * MIB, extents: [].into() });
+    }
+    bench.settle().await;
+    let (volume, mut read) = (CachedVolume(bench.cached.clone()), 0);
+    for file in 0..100 {
+        let dir = bench.lookup(&format!("d{file}")).await.unwrap();
+        bench.cached.lookup(&user, &dir, b"f").await.unwrap();
+        let dir: Arc<dyn Object> = dir;
+        let object = volume.lookup_to_open(&user, &dir, b"f").await.unwrap().0;
+        for index in if file % 2 == 0 { 0..32 } else { 9..10 } {
+            read += volume.read(&user, &object, index * MIB, MIB as usize).await.unwrap().0.len() as u64;
+        }
+    }
+    let wasted = (take_fetched(&bench) - read) / MIB;
+    assert!(wasted <= 20, "{wasted} of 50 first chunks");
+}
+
+#[apply(in_virtual_time)]
 async fn headers_of_large_files_are_fetched_alone_until_more_is_read() {
     let bench = bench(512 * MIB, 200, 16 * MIB, options()).await;
     for part in [0..50, 50..150] {
