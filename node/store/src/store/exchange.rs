@@ -13,7 +13,7 @@ use crate::{
 /// Protected copies take at most `1 / COPY_SHARE` of the unpinned space.
 const COPY_SHARE: u64 = 8;
 /// While spare copies take `1 / SPARE_SHARE` of the unpinned space, eviction takes only them.
-const SPARE_SHARE: u64 = 16;
+const SPARE_SHARE: u64 = 32;
 
 impl Core {
     /// The bytes of the spare copies, if there are enough to make room by evicting nothing else.

@@ -9,8 +9,8 @@
 use super::index::{Ages, Chunk};
 use crate::{ChunkKey, epochs::EPOCHS_PER_CAPACITY};
 
-/// The share of the unpinned space for reused chunks. Reclamation copies at most `5 / 3` bytes for each new one.
-const PROTECTED_SHARE: (u64, u64) = (5, 8);
+/// The share of the unpinned space for reused chunks. Reclamation copies at most `11 / 5` bytes for each new one.
+const PROTECTED_SHARE: (u64, u64) = (11, 16);
 /// The idlest `1 / IDLE_SHARE` of the store decides admission, so that a few stray chunks do not.
 const IDLE_SHARE: u64 = 32;
 /// By this factor the idle time of that data must exceed the interval between a chunk's uses.
