@@ -143,7 +143,7 @@ async fn useful_read_ahead_does_not_pay_for_wrong_guesses_in_a_cache_with_room()
 
 #[apply(in_virtual_time)]
 async fn sequential_readers_do_not_pay_for_first_chunks_that_opens_leave_unread() {
-    let (bench, user) = (bench(256 * MIB, 0, 0, options()).await, superuser());
+    let (bench, user) = (bench(768 * MIB, 0, 0, options()).await, superuser());
     for file in 0..100 {
         bench.files.create(&format!("d{file}/f"), Content::File { size: 32 * MIB, extents: [].into() });
     }
@@ -159,7 +159,8 @@ async fn sequential_readers_do_not_pay_for_first_chunks_that_opens_leave_unread(
         }
     }
     let wasted = (take_fetched(&bench) - read) / MIB;
-    assert!(wasted <= 20, "{wasted} of 50 first chunks");
+    // The allowance of a cache of this size, and a tenth of the first chunks that were read.
+    assert!(wasted <= 9 + 5, "{wasted} of 50 first chunks");
 }
 
 #[apply(in_virtual_time)]
