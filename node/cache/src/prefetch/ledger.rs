@@ -36,9 +36,9 @@ const FULL_ALLOWANCE_CAPACITY: u64 = 2 << 30;
 const ALLOWANCE_MIN: u64 = 2 << 20;
 /// Data that is used repays its allowance, and `1 / USE_SHARE` more. Data that missed earns each mechanism
 /// `1 / MISS_SHARE`, with which it finds out whether its guesses have become right. Six mechanisms guess data, so that
-/// wastes less than a 25th of what clients need from the source.
+/// wastes less than a 60th of what clients need from the source.
 const USE_SHARE: u64 = 10;
-const MISS_SHARE: u64 = 160;
+const MISS_SHARE: u64 = 400;
 /// The allowance for whole chunks that are fetched for isolated small reads.
 const WIDENING_MAX: u64 = 16 * CHUNK;
 
