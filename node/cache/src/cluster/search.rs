@@ -12,7 +12,7 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_cluster::{
-    control::Topic,
+    control::{CallError, Topic},
     rpc::{self, Postcard, Rpc, Service},
 };
 use forebay_coherence::{coherence::Coherence, messages::TARGETS_MAX};
@@ -42,14 +42,17 @@ pub(super) struct Wanted {
     pub(super) version: Option<(u64, u32)>,
 }
 
-/// Asks which of these chunks a node has. The response has the version and the length of each that it has.
+/// Asks which of these chunks a node has.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Holdings(Vec<Wanted>);
+
+/// The version and the length of each wanted chunk that a node has.
+type Held = Vec<Option<(u64, u32)>>;
 
 impl Rpc for Holdings {
     const TOPIC: Topic = Topic::Holdings;
     const TIMEOUT: Duration = Duration::from_secs(2);
-    type Response = Vec<Option<(u64, u32)>>;
+    type Response = Held;
     type RequestEncoding = Postcard;
     type ResponseEncoding = Postcard;
 }
@@ -58,7 +61,7 @@ pub(super) struct HoldingsService(pub(super) Arc<Cache>);
 
 #[async_trait]
 impl Service<Holdings> for HoldingsService {
-    async fn handle(&self, _from: NodeId, Holdings(wanted): Holdings) -> Option<Vec<Option<(u64, u32)>>> {
+    async fn handle(&self, _from: NodeId, Holdings(wanted): Holdings) -> Option<Held> {
         let find = |&Wanted { file, index, version }: &Wanted| match version {
             Some((version, length)) => self.0.contains(&ChunkKey { file, version, index }).map(|_| (version, length)),
             None => self.0.any_version(file, index),
@@ -159,18 +162,23 @@ impl Search {
         holders
     }
 
-    /// `None` if the node does not know the request. One that fails to respond has nothing.
-    async fn ask(self: &Arc<Self>, node: NodeId, request: &Holdings) -> Option<Vec<Option<(u64, u32)>>> {
+    /// `Ok(None)` if the node does not know the request.
+    async fn call(&self, node: NodeId, request: &Holdings) -> Result<Option<Held>, CallError> {
         let timeout = hedge_after(&*self.peers, node);
         match rpc::call_with_timeout(&**self.coherence.control(), node, request, timeout).await {
-            Err(error) if !error.is_unknown_topic() => {
-                if self.silent.lock().insert(node) {
-                    tokio::spawn(Self::probe(Arc::downgrade(self), node));
-                }
-                Some(Vec::new())
-            }
-            reply => reply.ok(),
+            Err(error) if error.is_unknown_topic() => Ok(None),
+            reply => reply.map(Some),
         }
+    }
+
+    /// As [`Search::call`]. A node that fails to respond has nothing, and becomes silent.
+    async fn ask(self: &Arc<Self>, node: NodeId, request: &Holdings) -> Option<Held> {
+        self.call(node, request).await.unwrap_or_else(|_| {
+            if self.silent.lock().insert(node) {
+                tokio::spawn(Self::probe(Arc::downgrade(self), node));
+            }
+            Some(Vec::new())
+        })
     }
 
     /// Keeps a node among the silent ones until it responds or has left.
@@ -178,10 +186,8 @@ impl Search {
         loop {
             tokio::time::sleep(PROBE_INTERVAL).await;
             let Some(this) = search.upgrade() else { return };
-            let (request, timeout) = (Holdings(Vec::new()), hedge_after(&*this.peers, node));
-            let reply = rpc::call_with_timeout(&**this.coherence.control(), node, &request, timeout).await;
             let is_live = Layout::of(&this.coherence).is_some_and(|layout| layout.is_live(node));
-            if !is_live || !reply.is_err_and(|error| !error.is_unknown_topic()) {
+            if !is_live || this.call(node, &Holdings(Vec::new())).await.is_ok() {
                 this.silent.lock().remove(&node);
                 return;
             }
