@@ -15,6 +15,8 @@ pub struct StoredChunk {
     pub expires: Option<u64>,
     /// Its recent uses, up to 7. The number halves whenever a quarter of the stores' capacity has been used.
     pub uses: u8,
+    /// The epochs since its last use.
+    pub(crate) idle: u16,
     /// Clients have read it more than once.
     pub was_reread: bool,
     pub is_pinned: bool,
@@ -24,14 +26,14 @@ pub struct StoredChunk {
     pub is_offered: bool,
 }
 
-/// Why another node should store a chunk.
+/// Why another node should store a chunk. One that is taken over keeps its `idle` time, in epochs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Claim {
     /// It takes over a chunk that a full store would soon evict.
-    ReadOnce,
+    ReadOnce { idle: u16 },
     /// It takes over a chunk that eviction spares.
-    Reused,
+    Reused { idle: u16 },
     /// It holds a second copy while it has room.
     Copy,
     /// It holds a second copy, and within a share of its store it does so even if that is full.
@@ -46,7 +48,8 @@ impl StoredChunk {
 
     /// The claim on the node that takes the chunk over.
     pub fn claim(&self) -> Claim {
-        if self.value() > 1 || self.was_reread { Claim::Reused } else { Claim::ReadOnce }
+        let idle = if self.is_pinned { 0 } else { self.idle };
+        if self.value() > 1 || self.was_reread { Claim::Reused { idle } } else { Claim::ReadOnce { idle } }
     }
 
     /// The claim on the node that should have a second copy, if the chunk is worth one.

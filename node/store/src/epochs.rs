@@ -5,6 +5,8 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 
 /// The clock advances this often while as much data is used as the stores hold.
 pub(crate) const EPOCHS_PER_CAPACITY: u64 = 64;
+/// The clock begins here, so that a new node can date the chunks that others have used before its start.
+pub(crate) const FIRST_EPOCH: u32 = 16 * EPOCHS_PER_CAPACITY as u32;
 /// Uses in the same or in adjacent epochs are one use, such as the several READs of one chunk.
 pub(crate) const REUSE_AFTER: u32 = 2;
 
@@ -22,7 +24,7 @@ struct Padded(AtomicU64);
 
 impl Epochs {
     pub(crate) fn now(&self) -> u32 {
-        self.now.load(Relaxed)
+        FIRST_EPOCH + self.now.load(Relaxed)
     }
 
     /// The usable bytes of all stores.

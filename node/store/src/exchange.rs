@@ -13,6 +13,12 @@ impl Cache {
         !self.stores.is_empty()
     }
 
+    /// Whether a chunk is in a store, or queued for one.
+    pub fn is_stored(&self, key: &ChunkKey) -> bool {
+        let key = self.inherited.key(key);
+        self.stores.running().any(|store| store.contains(&key).is_some())
+    }
+
     /// A cached version of a file that has this chunk, and the chunk's length.
     pub fn any_version(&self, file: u128, index: u32) -> Option<(u64, u32)> {
         let stored = self.stores.running().flat_map(|store| store.versions(file));
@@ -74,11 +80,18 @@ impl Cache {
         self.stores.running().for_each(|store| store.demote(&key));
     }
 
+    /// Records that both a chunk and its second copy belong on other nodes. Unless it is pinned, it becomes a spare copy.
+    pub fn make_spare(&self, key: &ChunkKey) {
+        let key = self.inherited.key(key);
+        self.stores.running().for_each(|store| store.make_spare(&key));
+    }
+
     /// Records that a copy has lost its original. It counts as reused again, and is due to be offered.
     pub fn promote(&self, key: &ChunkKey) {
         let key = self.inherited.key(key);
         for store in self.stores.running() {
-            store.renew_claim(&key, Claim::Reused);
+            // A spare copy is not renewed, so its original may have been used much later.
+            store.renew_claim(&key, Claim::Reused { idle: HALF_LIFE as u16 });
             store.set_offered(&key, false);
         }
     }
@@ -94,7 +107,7 @@ impl Cache {
     }
 
     /// Writes a chunk that [`Cache::wants`] to a store, and not to RAM. Of the file's other versions it replaces only
-    /// copies. Waits while the write queue is full.
+    /// copies. Waits while earlier chunks fill the space for transfers in the write queue.
     pub async fn receive(&self, key: ChunkKey, bytes: Bytes, placement: Placement, claim: Claim) {
         let key = self.inherited.key(&key);
         if let Some(store) = self.stores.home(&key).filter(|_| bytes.len() <= CHUNK_MAX)

@@ -68,13 +68,9 @@ impl Layout {
         self.zone(node) != self.zone(self.view.me)
     }
 
-    pub(super) fn is_member(&self, node: NodeId) -> bool {
-        self.ring.members().iter().any(|(member, _)| *member == node)
-    }
-
     /// Whether a node is in the ring or draining, and so may be searched.
     pub(super) fn is_live(&self, node: NodeId) -> bool {
-        self.is_member(node) || self.view.nodes.get(&node).is_some_and(|record| record.state == NodeState::Draining)
+        self.ring.contains(node) || self.view.nodes.get(&node).is_some_and(|record| record.state == NodeState::Draining)
     }
 
     pub(super) fn owner(&self, (file, stripe): Place) -> NodeId {
@@ -125,11 +121,11 @@ impl Layout {
 #[cfg(test)]
 impl Layout {
     /// The layout of these nodes in one zone, as node 1 sees it.
-    pub(super) fn of_nodes(nodes: &[u64]) -> Self {
+    pub(super) fn of_nodes(epoch: u64, nodes: &[u64]) -> Self {
         use forebay_proto::cluster::{RingEpoch, Weight};
 
         let members: Vec<_> = nodes.iter().map(|node| (NodeId(*node), Weight::STANDARD)).collect();
         let view = View::if_changed(&forebay_meta::state::State::default(), (NodeId(1), 1), None).unwrap();
-        Self { ring: Arc::new(Ring::new(RingEpoch(1), &members).unwrap()), view: Arc::new(view), has_zones: false }
+        Self { ring: Arc::new(Ring::new(RingEpoch(epoch), &members).unwrap()), view: Arc::new(view), has_zones: false }
     }
 }

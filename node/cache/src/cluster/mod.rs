@@ -4,6 +4,7 @@ pub(crate) mod context;
 pub mod handoff;
 mod layout;
 mod ownership;
+mod pace;
 mod peers;
 mod replies;
 mod search;

@@ -1,7 +1,7 @@
 //! Transfers of stored chunks between nodes: second copies of reused and pinned data, and the disk of a node that leaves.
 //!
 //! The sender offers a list. The receiver fetches what it wants at the lowest priority, and responds once that is
-//! queued for its disk, so the slower of the two sets the pace. A transfer is best effort. A late or repeated one is
+//! queued for its disk, and the sender [yields](super::pace) to clients. A transfer is best effort. A late or repeated one is
 //! harmless, because the content of a chunk key never changes.
 
 use std::{
@@ -20,6 +20,7 @@ use forebay_cluster::{
 };
 use forebay_coherence::coherence::Coherence;
 use forebay_meta::state::NodeId;
+use forebay_proto::cluster::RingEpoch;
 use forebay_store::{Cache, ChunkKey, Claim, Placement, StoredChunk};
 use futures_util::{StreamExt as _, future::join_all, stream};
 use metrics::{Counter, counter};
@@ -28,13 +29,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     layout::{CrossZoneMeter, Layout, Place, place_of},
+    pace::Pace,
     search::{Holdings, HoldingsService},
     transport::{ChunkPeers, PeerFetch},
 };
 
-/// The limits of one offer. Little is lost if a node runs out of time during one.
+/// The most chunks in one offer.
 const OFFER_CHUNKS: usize = 512;
-const OFFER_BYTES: u64 = 32 << 20;
 /// The chunks that a receiver fetches concurrently. Senders share them.
 const CONCURRENT_FETCHES: usize = 8;
 /// An offer gets more than its share if it would otherwise take more round trips than this, and might time out.
@@ -48,6 +49,8 @@ const RING_SETTLING: Duration = Duration::from_secs(60);
 const RING_SETTLING_MAX: Duration = Duration::from_secs(300);
 /// A node that leaves offers its chunks up to this many times, because receivers may fail or leave too.
 const PASSES_MAX: usize = 3;
+/// How long a sender waits for the empty offer that measures the load.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The pauses before an offer that has failed is repeated.
 const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
 
@@ -59,21 +62,25 @@ struct Offered {
     length: u32,
     export: u64,
     expires: Option<u64>,
-    /// The position in [`CLAIMS`], so that a later release can add claims. Chunks with an unknown one are skipped.
+    /// The position in [`claims`], so that a later release can add claims. Chunks with an unknown one are skipped.
     claim: u8,
+    idle: u16,
 }
 
-const CLAIMS: [Claim; 4] = [Claim::ReadOnce, Claim::Reused, Claim::Copy, Claim::HotCopy];
+fn claims(idle: u16) -> [Claim; 4] {
+    [Claim::ReadOnce { idle }, Claim::Reused { idle }, Claim::Copy, Claim::HotCopy]
+}
 
 impl Offered {
     fn new(chunk: &StoredChunk, claim: Claim) -> Self {
         let (ChunkKey { file, version, index }, &StoredChunk { length, export, expires, .. }) = (chunk.key, chunk);
-        let claim = CLAIMS.iter().position(|known| *known == claim).unwrap_or(0) as u8;
-        Self { file, version, index, length, export, expires, claim }
+        let idle = if let Claim::ReadOnce { idle } | Claim::Reused { idle } = claim { idle } else { 0 };
+        let claim = claims(idle).iter().position(|known| *known == claim).unwrap_or(0) as u8;
+        Self { file, version, index, length, export, expires, claim, idle }
     }
 
     fn claim(&self) -> Option<Claim> {
-        CLAIMS.get(usize::from(self.claim)).copied()
+        claims(self.idle).get(usize::from(self.claim)).copied()
     }
 
     fn key(&self) -> ChunkKey {
@@ -81,16 +88,23 @@ impl Offered {
     }
 }
 
-/// The response is `false` if the receiver is leaving too, or could not fetch a chunk that it wanted.
+/// The response says for each chunk whether the receiver now stores it. It is `None` if the receiver is leaving too, or
+/// could not fetch a chunk that it wanted.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Offer(Vec<Offered>);
 
 impl Rpc for Offer {
     const TOPIC: Topic = Topic::Transfers;
     const TIMEOUT: Duration = Duration::from_secs(15);
-    type Response = bool;
+    type Response = Option<Vec<bool>>;
     type RequestEncoding = Postcard;
     type ResponseEncoding = Postcard;
+}
+
+/// A chunk of an offer that was accepted.
+struct Receipt {
+    chunk: Offered,
+    is_stored: bool,
 }
 
 /// How much of its stores a leaving node has offered to other nodes.
@@ -130,6 +144,7 @@ struct Outbox {
     failed: BTreeSet<NodeId>,
     /// The nodes of an earlier release. Their chunks go to no other node.
     unable: BTreeSet<NodeId>,
+    pace: Pace,
 }
 
 impl Outbox {
@@ -141,27 +156,30 @@ impl Outbox {
         let (chunks, bytes) = self.offers.entry(to).or_default();
         chunks.push(chunk);
         *bytes += u64::from(chunk.length);
-        chunks.len() == OFFER_CHUNKS || *bytes >= OFFER_BYTES
+        chunks.len() == OFFER_CHUNKS || *bytes >= self.pace.offer_bytes()
     }
 }
 
 /// Decides when second copies follow a changed ring.
 #[derive(Default)]
 struct Settling {
-    epoch: Option<u64>,
+    /// The layout that the copies follow, and the epoch of the latest ring.
+    basis: Option<(Layout, RingEpoch)>,
     /// The times of the first and the latest change that the copies have not followed.
     changes: Option<(Instant, Instant)>,
 }
 
 impl Settling {
-    /// Records the current ring epoch, and returns whether the copies should follow it now.
-    fn observe(&mut self, epoch: u64, now: Instant) -> bool {
-        if self.epoch.replace(epoch).is_some_and(|earlier| earlier != epoch) {
+    /// Records the current layout. If the copies should follow it now, returns the one that they have followed so far.
+    fn observe(&mut self, layout: &Layout, now: Instant) -> Option<Layout> {
+        let epoch = layout.ring.epoch();
+        let (basis, latest) = self.basis.get_or_insert_with(|| (layout.clone(), epoch));
+        if std::mem::replace(latest, epoch) != epoch {
             self.changes = Some((self.changes.map_or(now, |(first, _)| first), now));
         }
         self.changes
             .take_if(|(first, latest)| now >= (*latest + RING_SETTLING).min(*first + RING_SETTLING_MAX))
-            .is_some()
+            .map(|_| std::mem::replace(basis, layout.clone()))
     }
 }
 
@@ -219,8 +237,10 @@ impl Transfers {
                     let next_owner =
                         layout.next_owner(place_of(chunk.key.file, chunk.key.index), |it| outbox.failed.contains(&it));
                     is_complete &= next_owner.is_some();
-                    if next_owner.is_some_and(|to| outbox.add(to, Offered::new(&chunk, chunk.claim()))) {
-                        self.advance(&self.send(&mut outbox).await);
+                    if let Some(to) = next_owner
+                        && outbox.add(to, Offered::new(&chunk, chunk.claim()))
+                    {
+                        self.advance(&self.send_paced(&mut outbox, to).await);
                     }
                     if self.moves.load(Relaxed) != number {
                         return false;
@@ -238,19 +258,36 @@ impl Transfers {
         false
     }
 
-    fn advance(&self, sent: &[Offered]) {
-        let bytes: u64 = sent.iter().map(|chunk| u64::from(chunk.length)).sum();
+    fn advance(&self, sent: &[Receipt]) {
+        let bytes: u64 = sent.iter().map(|it| u64::from(it.chunk.length)).sum();
         self.progress.lock().iter_mut().for_each(|it| it.done_bytes = it.bytes.min(it.done_bytes + bytes));
     }
 
+    /// As [`Transfers::send`] if more offers follow. It then pauses if this node or the receiver `probed` is busy.
+    async fn send_paced(&self, outbox: &mut Outbox, probed: NodeId) -> Vec<Receipt> {
+        let began = Instant::now();
+        let accepted = self.send(outbox).await;
+        let sent = Instant::now();
+        if !outbox.failed.contains(&probed) {
+            // If the node has failed, the next offer finds that.
+            let _ =
+                rpc::call_with_timeout(&**self.coherence.control(), probed, &Offer(Vec::new()), PROBE_TIMEOUT).await;
+            let pause = outbox.pace.record_round(sent - began, sent.elapsed());
+            if !pause.is_zero() {
+                tokio::time::sleep(pause).await;
+            }
+        }
+        accepted
+    }
+
     /// Sends the pending offers, and returns the chunks of those that were accepted.
-    async fn send(&self, outbox: &mut Outbox) -> Vec<Offered> {
+    async fn send(&self, outbox: &mut Outbox) -> Vec<Receipt> {
         let offer = async |(to, (chunks, _)): (NodeId, (Vec<Offered>, u64))| {
             let (offer, mut pauses) = (Offer(chunks), RETRY_PAUSES.into_iter());
             loop {
                 let began = Instant::now();
                 let outcome = rpc::call(&**self.coherence.control(), to, &offer).await;
-                let is_final = outcome.as_ref().map_or_else(|error| error.is_unknown_topic(), |is_taken| *is_taken);
+                let is_final = outcome.as_ref().map_or_else(|error| error.is_unknown_topic(), Option::is_some);
                 // A node that lets the offer time out would hold up the others again.
                 match pauses.next().filter(|_| !is_final && began.elapsed() < Offer::TIMEOUT) {
                     Some(pause) => tokio::time::sleep(pause).await,
@@ -260,8 +297,8 @@ impl Transfers {
         };
         let mut accepted = Vec::new();
         for (to, outcome, chunks) in join_all(std::mem::take(&mut outbox.offers).into_iter().map(offer)).await {
-            if outcome == Ok(true) {
-                accepted.extend(chunks);
+            if let Ok(Some(stored)) = outcome {
+                accepted.extend(chunks.into_iter().zip(stored).map(|(chunk, is_stored)| Receipt { chunk, is_stored }));
             } else if outcome.as_ref().is_err_and(|error| error.is_unknown_topic()) {
                 outbox.unable.insert(to);
             } else {
@@ -274,15 +311,13 @@ impl Transfers {
 
     /// Keeps offering the reused and pinned chunks to the other node that should have each. Never returns.
     pub async fn keep_copies(&self) {
-        // The ring and the era for which the offered chunks have been offered.
-        let (mut basis, mut era) = (None::<Layout>, self.cache.era());
+        // The era in which the pinned chunks were last offered.
+        let mut era = self.cache.era();
         let (mut settling, mut pause) = (Settling::default(), SCAN_INTERVAL);
         loop {
             tokio::time::sleep(pause).await;
             let Some(layout) = Layout::of(&self.coherence).filter(|_| !self.is_leaving.load(Relaxed)) else { continue };
-            basis.get_or_insert_with(|| layout.clone());
-            let has_settled = settling.observe(layout.ring.epoch().0, Instant::now());
-            let earlier = has_settled.then(|| basis.replace(layout.clone())).flatten();
+            let earlier = settling.observe(&layout, Instant::now());
             if let Some(earlier) = &earlier {
                 self.promote_orphans(&layout, earlier).await;
             }
@@ -293,15 +328,14 @@ impl Transfers {
     }
 
     /// Makes the copies whose stripe owner has left reused chunks again, so that they are offered and get a second copy.
+    /// They may be the last ones, so this does not wait for its turn among the offers.
     async fn promote_orphans(&self, layout: &Layout, earlier: &Layout) {
-        let former = earlier.ring.members().iter().map(|(node, _)| *node);
-        let gone: BTreeSet<NodeId> = former.filter(|node| !layout.is_member(*node)).collect();
-        if gone.is_empty() {
+        if earlier.ring.members().iter().all(|(node, _)| layout.ring.contains(*node)) {
             return;
         }
         for batch in self.cache.scan(|chunk| chunk.is_copy) {
             let keys = batch.iter().map(|chunk| &chunk.key);
-            keys.filter(|key| gone.contains(&earlier.owner(place_of(key.file, key.index))))
+            keys.filter(|key| !layout.ring.contains(earlier.owner(place_of(key.file, key.index))))
                 .for_each(|key| self.cache.promote(key));
             tokio::task::yield_now().await;
         }
@@ -319,17 +353,6 @@ impl Transfers {
         let mut batches = self.cache.scan(move |chunk| {
             (!chunk.is_offered || has_moved || chunk.is_pinned && renews_pins) && chunk.copy_claim().is_some()
         });
-        // A node that is out of the ring, as in a quarantine, owns its chunks again when it returns.
-        let is_member = layout.is_member(self.coherence.me());
-        let send = async |outbox: &mut Outbox| {
-            for chunk in self.send(outbox).await {
-                self.cache.set_offered(&chunk.key(), true);
-                // Only a stripe owner gets this claim, and it takes the chunk if it has a store.
-                if is_member && chunk.claim() == Some(Claim::Reused) {
-                    self.cache.demote(&chunk.key());
-                }
-            }
-        };
         loop {
             let began = Instant::now();
             let Some(batch) = batches.next() else { break };
@@ -348,13 +371,30 @@ impl Transfers {
                 let claim = if is_owner { chunk.copy_claim() } else { Some(chunk.claim()) };
                 let Some((to, claim)) = partner.filter(|to| !outbox.failed.contains(to)).zip(claim) else { continue };
                 if outbox.add(to, Offered::new(&chunk, claim)) {
-                    send(&mut outbox).await;
+                    self.record_offered(layout, &self.send_paced(&mut outbox, to).await);
                 }
             }
             tokio::task::consume_budget().await;
         }
-        send(&mut outbox).await;
+        self.record_offered(layout, &self.send(&mut outbox).await);
         busy
+    }
+
+    /// Marks chunks as offered, and leaves the protection of those that their stripe owner has taken to that node.
+    fn record_offered(&self, layout: &Layout, sent: &[Receipt]) {
+        let me = self.coherence.me();
+        for Receipt { chunk, is_stored } in sent {
+            self.cache.set_offered(&chunk.key(), true);
+            // A node that is out of the ring, as in a quarantine, owns its chunks again when it returns.
+            if !is_stored || !layout.ring.contains(me) || !matches!(chunk.claim(), Some(Claim::Reused { .. })) {
+                continue;
+            }
+            if layout.copy_holder(place_of(chunk.file, chunk.index)) == Some(me) {
+                self.cache.demote(&chunk.key());
+            } else {
+                self.cache.make_spare(&chunk.key());
+            }
+        }
     }
 
     /// Returns `false` if the sender has not delivered a chunk that it still has.
@@ -384,7 +424,7 @@ impl Transfers {
 
 #[async_trait]
 impl Service<Offer> for Transfers {
-    async fn handle(&self, from: NodeId, Offer(chunks): Offer) -> Option<bool> {
+    async fn handle(&self, from: NodeId, Offer(chunks): Offer) -> Option<Option<Vec<bool>>> {
         if chunks.len() > OFFER_CHUNKS {
             return None;
         }
@@ -392,8 +432,9 @@ impl Service<Offer> for Transfers {
         let receiving = self.receiving.clone();
         let share = CONCURRENT_FETCHES / (Arc::strong_count(&receiving) - 1);
         let share = share.max(chunks.len().div_ceil(OFFER_ROUND_TRIPS)).clamp(1, CONCURRENT_FETCHES);
-        let received = stream::iter(chunks).map(|chunk| self.receive(from, chunk)).buffer_unordered(share);
-        Some(!self.is_leaving.load(Relaxed) && received.all(std::future::ready).await)
+        let received = stream::iter(chunks.clone()).map(|chunk| self.receive(from, chunk)).buffer_unordered(share);
+        let is_accepted = !self.is_leaving.load(Relaxed) && received.all(std::future::ready).await;
+        Some(is_accepted.then(|| chunks.iter().map(|chunk| self.cache.is_stored(&chunk.key())).collect()))
     }
 }
 
@@ -443,16 +484,21 @@ mod tests {
         let start = Instant::now();
         let followed = |epoch_at: fn(u64) -> u64| {
             let mut settling = Settling::default();
-            (0..700).filter(|at| settling.observe(epoch_at(*at), start + Duration::from_secs(*at))).collect::<Vec<_>>()
+            let observe = |at| {
+                let earlier =
+                    settling.observe(&Layout::of_nodes(epoch_at(at), &[1]), start + Duration::from_secs(at))?;
+                Some((at, earlier.ring.epoch().0))
+            };
+            (0..700).filter_map(observe).collect::<Vec<_>>()
         };
         assert!(followed(|_| 7).is_empty());
-        assert_eq!(followed(|at| (at / 10).min(2)), [80]);
-        assert_eq!(followed(|at| at / 40), [340, 660]);
+        assert_eq!(followed(|at| (at / 10).min(2)), [(80, 0)]);
+        assert_eq!(followed(|at| at / 40), [(340, 0), (660, 8)]);
     }
 
     #[tokio::test]
     async fn copies_whose_stripe_owner_has_left_are_due_for_a_copy_of_their_own() {
-        let ((_directory, _, transfers), earlier) = (node(), Layout::of_nodes(&[1, 2, 3, 4]));
+        let ((_directory, _, transfers), earlier) = (node(), Layout::of_nodes(1, &[1, 2, 3, 4]));
         let (cache, placement) = (&transfers.cache, Placement { durable: true, ..Placement::default() });
         let files =
             |owner| (1..200).filter(|file| earlier.owner(place_of(*file, 0)) == NodeId(owner)).collect::<Vec<_>>();
@@ -463,7 +509,7 @@ mod tests {
             cache.set_offered(&key, true);
         }
         for (nodes, expected) in [([1, 2, 3, 4, 5].as_slice(), Vec::new()), (&[1, 3, 4, 5], files(2))] {
-            transfers.promote_orphans(&Layout::of_nodes(nodes), &earlier).await;
+            transfers.promote_orphans(&Layout::of_nodes(2, nodes), &earlier).await;
             let due = cache.scan(|chunk| !chunk.is_offered && chunk.copy_claim().is_some());
             assert_eq!(
                 due.flatten().map(|chunk| chunk.key.file).collect::<BTreeSet<_>>(),
@@ -473,9 +519,28 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn hot_chunk_stays_protected_at_its_copy_holder_and_until_its_stripe_owner_stores_it() {
+        let ((_directory, _, transfers), layout) = (node(), Layout::of_nodes(1, &[1, 2, 3]));
+        let (cache, placement) = (&transfers.cache, Placement { durable: true, ..Placement::default() });
+        let mut files = (1..).filter(|file| layout.owner(place_of(*file, 0)) == NodeId(2));
+        for (holder, is_stored, is_spare) in [(1, true, false), (3, true, true), (3, false, false)] {
+            let file = files.find(|file| layout.copy_holder(place_of(*file, 0)) == Some(NodeId(holder))).unwrap();
+            let key = ChunkKey { file, version: 1, index: 0 };
+            cache.receive(key, Bytes::from_static(b"data"), placement, Claim::Reused { idle: 0 }).await;
+            cache.flush().await.unwrap();
+            cache.get(&key).await.unwrap();
+            let stored = || cache.scan(|chunk| chunk.key == key).flatten().next().unwrap();
+            let chunk = Offered::new(&stored(), stored().claim());
+            transfers.record_offered(&layout, &[Receipt { chunk, is_stored }]);
+            assert_eq!(stored().is_copy, is_spare, "holder {holder}, stored: {is_stored}");
+        }
+    }
+
+    #[tokio::test]
     async fn senders_share_the_fetches_of_a_receiver() {
         let (_directory, peers, transfers) = node();
-        let chunk = |index| Offered { file: 1, version: 1, index, length: 1, export: 1, expires: None, claim: 1 };
+        let chunk =
+            |index| Offered { file: 1, version: 1, index, length: 1, export: 1, expires: None, claim: 1, idle: 0 };
         for (senders, chunks, expected) in [(1, 32, 8), (4, 32, 8), (12, 32, 12), (4, 512, 32)] {
             let mut offers = VecDeque::new();
             // Each sender follows its first offer with a second.

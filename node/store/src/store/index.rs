@@ -14,7 +14,7 @@ use std::{
 use hashbrown::HashTable;
 
 use super::{
-    super::{claim::HOT_USES, key::ChunkKey},
+    super::{claim::HOT_USES, epochs::FIRST_EPOCH, key::ChunkKey},
     layout::{self, BLOCK},
 };
 
@@ -40,8 +40,11 @@ pub(crate) enum Uses {
     None,
     One,
     Several,
-    /// Clients have read it again at the node that it came from, so it is also worth a copy.
-    Reread,
+    /// It was last read `idle` epochs ago, at another node. If it was read again there, it is also worth a copy.
+    Moved {
+        was_reread: bool,
+        idle: u16,
+    },
     /// The chunk is a copy of another node's. Eviction treats a protected one as reused, and no pin applies to either.
     Copy {
         is_protected: bool,
@@ -65,22 +68,23 @@ impl Chunk {
     /// Creates an entry with the hit flag clear.
     pub fn new(index: u32, block: u32, length: u32, pinned: bool, expires: u32) -> Self {
         let flags = if pinned { PINNED } else { 0 };
-        Self { index, block, length_and_flags: (length & LENGTH_MASK) | flags, expires, used: 0 }
+        Self { index, block, length_and_flags: (length & LENGTH_MASK) | flags, expires, used: FIRST_EPOCH }
     }
 
     /// This new entry, for a chunk that is stored in `epoch`.
     pub(super) fn stored(self, epoch: u32, uses: Uses) -> Self {
+        let epoch = if let Uses::Moved { idle, .. } = uses { epoch.saturating_sub(idle.into()) } else { epoch };
         let flags = match uses {
             Uses::None => UNREAD,
-            Uses::One => 0,
+            Uses::One | Uses::Moved { was_reread: false, .. } => 0,
             Uses::Copy { is_protected: false } => COPY,
-            Uses::Several | Uses::Reread => HIT,
+            Uses::Several | Uses::Moved { was_reread: true, .. } => HIT,
             Uses::Copy { is_protected: true } => HIT | COPY,
         };
         let count = self.uses(epoch).max(match uses {
             Uses::None | Uses::Copy { .. } => 0,
             Uses::One | Uses::Several => 1,
-            Uses::Reread => 2,
+            Uses::Moved { was_reread, .. } => 1 + u32::from(was_reread),
         });
         Self { used: epoch, length_and_flags: self.length_and_flags & !COPY | flags, ..self }.with_count(count)
     }
@@ -122,6 +126,11 @@ impl Chunk {
     /// The number of its recent uses, as of `epoch`.
     pub(super) fn uses(&self, epoch: u32) -> u32 {
         (self.length_and_flags >> COUNT_SHIFT).checked_shr(epoch.saturating_sub(self.used) / HALF_LIFE).unwrap_or(0)
+    }
+
+    /// The epochs from its last use to `epoch`.
+    pub(super) fn idle(&self, epoch: u32) -> u16 {
+        epoch.saturating_sub(self.used).try_into().unwrap_or(u16::MAX)
     }
 
     /// Whether clients had read it more than once when it was last used.

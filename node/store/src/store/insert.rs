@@ -44,7 +44,8 @@ impl Store {
         self.insert_as(key, bytes, placement, None).await
     }
 
-    /// As [`Store::insert`]. A chunk that is `received` from another node with these uses does not enter RAM.
+    /// As [`Store::insert`]. A chunk that is `received` from another node with these uses does not enter RAM, and
+    /// ages no other.
     pub(crate) async fn insert_as(
         &self,
         key: ChunkKey,
@@ -64,14 +65,18 @@ impl Store {
             }
             // Another node may offer an outdated version, which must not displace what clients use here.
             self.remove_other_versions(&mut core, key.file, key.version, received.is_some());
-            self.ram.epochs.advance(footprint(bytes.len()));
+            if received.is_none() {
+                self.ram.epochs.advance(footprint(bytes.len()));
+            }
             let (ticket, pinned) =
                 self.register(&mut core, key, bytes, placement, received.unwrap_or(index::Uses::Several));
             drop(core);
             finish();
             (InsertGuard { store: self, key, ticket }, pinned)
         };
-        let Some(permit) = self.reserve(blocks).await else { return pinned };
+        let permit =
+            if received.is_some() { self.reserve_for_transfer(blocks).await } else { self.reserve(blocks).await };
+        let Some(permit) = permit else { return pinned };
         let mut core = self.core.lock();
         if core.health == Health::Healthy && core.has_ticket(&key, guard.ticket) {
             core.queue.push_back(Job::Write { key, ticket: guard.ticket, space: permit });

@@ -201,6 +201,8 @@ pub struct Store {
     queue_space: Arc<Semaphore>,
     /// Space for deferred chunks, which would otherwise wait behind every insertion.
     deferred_space: Arc<Semaphore>,
+    /// Space for other nodes' chunks, which would otherwise fill the queue in front of clients' chunks.
+    transfer_space: Arc<Semaphore>,
     queue_blocks: u32,
     limits: Limits,
     /// Current quotas in bytes, by export.
@@ -324,10 +326,12 @@ impl Store {
         let core = self.core.lock();
         let free = self.queue_space.available_permits() as u64;
         let deferred = u64::from(admit::DEFERRED_BLOCKS) - self.deferred_space.available_permits() as u64;
+        let received = u64::from(exchange::TRANSFER_BLOCKS) - self.transfer_space.available_permits() as u64;
         Snapshot {
             usage: core.index.usage().clone(),
             capacity: core.medium.as_ref().map_or(0, |medium| medium.superblock.blocks() * BLOCK as u64),
-            queued: (u64::from(self.queue_blocks).saturating_sub(free) + deferred) * BLOCK as u64 + core.deferred.bytes,
+            queued: (u64::from(self.queue_blocks).saturating_sub(free) + deferred + received) * BLOCK as u64
+                + core.deferred.bytes,
             degraded: core.health == Health::Degraded || self.is_stalled(),
         }
     }

@@ -11,6 +11,8 @@ use crate::{ChunkKey, epochs::EPOCHS_PER_CAPACITY};
 
 /// The share of the unpinned space for reused chunks. Reclamation copies at most `11 / 5` bytes for each new one.
 const PROTECTED_SHARE: (u64, u64) = (11, 16);
+/// Chunks from other nodes fill one epoch up to `1 / EPOCH_SHARE` of the unpinned space.
+const EPOCH_SHARE: u64 = 16;
 /// The idlest `1 / IDLE_SHARE` of the store decides admission, so that a few stray chunks do not.
 const IDLE_SHARE: u64 = 32;
 /// By this factor the idle time of that data must exceed the interval between a chunk's uses.
@@ -19,17 +21,33 @@ const ADMISSION_MARGIN: (u64, u64) = (3, 2);
 const WAYS: usize = 4;
 const GHOSTS_PER_CHUNK: u64 = 2;
 
+fn protected_max(space: u64) -> u64 {
+    space / PROTECTED_SHARE.1 * PROTECTED_SHARE.0
+}
+
 impl Ages {
     /// The protected chunks, given `space` bytes for unpinned ones.
     pub(super) fn protected(&self, space: u64) -> Protected {
         let mut protected = Protected { since: u32::MAX, bytes: 0 };
         for (epoch, [_, reused]) in self.0.iter().rev() {
-            if protected.bytes + reused > space / PROTECTED_SHARE.1 * PROTECTED_SHARE.0 {
+            if protected.bytes + reused > protected_max(space) {
                 break;
             }
             protected = Protected { since: *epoch, bytes: protected.bytes + reused };
         }
         protected
+    }
+
+    /// The latest epoch up to `used` that has room for a reused chunk from another node. Protection goes by whole epochs,
+    /// and transfers do not advance the clock.
+    pub(super) fn epoch_with_room(&self, used: u32, space: u64) -> u32 {
+        let has_room = |epoch: &u32| self.0.get(epoch).is_none_or(|[_, reused]| *reused < space / EPOCH_SHARE);
+        (0..=used).rev().find(has_room).unwrap_or(0)
+    }
+
+    /// Whether another reused chunk that was last used at `used` would be among the protected ones.
+    pub(super) fn would_protect(&self, used: u32, space: u64) -> bool {
+        self.0.range(used..).map(|(_, [_, reused])| reused).sum::<u64>() < protected_max(space)
     }
 
     /// Whether a chunk that returns at `now` after `interval` is worth what it would evict.

@@ -102,6 +102,7 @@ impl Store {
             core: Mutex::new(core),
             wake: Condvar::new(),
             queue_space: Arc::new(Semaphore::new(queue_blocks as usize)),
+            transfer_space: Arc::new(Semaphore::new(super::exchange::TRANSFER_BLOCKS as usize)),
             deferred_space: Arc::new(Semaphore::new(super::admit::DEFERRED_BLOCKS as usize)),
             queue_blocks,
             quotas: Mutex::new(limits.quotas.clone()),

@@ -5,11 +5,13 @@ use std::sync::{Arc, atomic::Ordering};
 use bytes::Bytes;
 
 use super::{Rng, cache_on, durable, formatted, key, options, superblock};
-use crate::{Cache, CacheOptions, ChunkKey, FORECAST_SIZES, Fill, Placement, Tier, ram::weight_of};
+use crate::{Cache, CacheOptions, ChunkKey, Claim, FORECAST_SIZES, Fill, Placement, Tier, ram::weight_of};
 
 /// Chunks of one block in a store of 32 segments, and how many of them it holds.
 static DATA: [u8; 3000] = [7; 3000];
 const HELD: u32 = 30 * 31;
+const READ_ONCE: Claim = Claim::ReadOnce { idle: 0 };
+const REUSED: Claim = Claim::Reused { idle: 0 };
 
 fn full_cache() -> Arc<Cache> {
     scaled_cache(1.0)
@@ -263,8 +265,8 @@ async fn full_store_takes_only_hot_copies_and_protects_an_eighth_of_its_size() {
         files.clone().filter(|file| cache.contains(&key((*file).into(), 0)).is_some()).count() as u32
     };
     play(&cache, 0..2 * HELD).await;
-    assert_eq!([offer(crate::Claim::Copy).await, offer(crate::Claim::ReadOnce).await], [0, 0]);
-    let copies = offer(crate::Claim::HotCopy).await;
+    assert_eq!([offer(Claim::Copy).await, offer(READ_ONCE).await], [0, 0]);
+    let copies = offer(Claim::HotCopy).await;
     assert!((HELD / 9..HELD / 6).contains(&copies), "{copies} of {HELD}");
     play(&cache, 2 * HELD..5 * HELD).await;
     assert!(files.clone().filter(|file| cache.contains(&key((*file).into(), 0)).is_some()).count() as u32 >= HELD / 9);
@@ -286,7 +288,7 @@ async fn store_has_no_spare_room_while_a_loop_exceeds_it_and_has_once_a_smaller_
     }
 }
 
-async fn take(cache: &Cache, key: ChunkKey, claim: crate::Claim) {
+async fn take(cache: &Cache, key: ChunkKey, claim: Claim) {
     assert!(cache.wants(&key, claim));
     cache.receive(key, Bytes::from_static(&DATA), durable(), claim).await;
     cache.flush().await.unwrap();
@@ -297,8 +299,8 @@ async fn offered_chunk_replaces_only_copies_of_other_versions() {
     let cache = full_cache();
     play(&cache, [1]).await;
     let [older, newer] = [8, 9].map(|version| ChunkKey { version, ..key(1, 1) });
-    take(&cache, older, crate::Claim::HotCopy).await;
-    take(&cache, newer, crate::Claim::Reused).await;
+    take(&cache, older, Claim::HotCopy).await;
+    take(&cache, newer, REUSED).await;
     assert_eq!([key(1, 0), older, newer].map(|key| cache.contains(&key).is_some()), [true, false, true]);
 }
 
@@ -307,7 +309,7 @@ async fn spare_copies_are_evicted_before_data_that_was_read_once() {
     let (cache, own) = (full_cache(), 0..HELD / 8 * 7);
     for file in 0..HELD / 3 {
         play(&cache, [file]).await;
-        take(&cache, key(100_000 + u128::from(file), 0), crate::Claim::Copy).await;
+        take(&cache, key(100_000 + u128::from(file), 0), Claim::Copy).await;
     }
     play(&cache, HELD / 3..own.end).await;
     assert!(cache.stats().nvme.chunks < u64::from(own.end + HELD / 3));
@@ -331,7 +333,7 @@ async fn transfer_is_no_use_of_a_chunk() {
 async fn pin_of_a_part_leaves_out_copies_that_are_still_queued() {
     let cache = full_cache();
     for index in 1..50 {
-        cache.receive(key(1, index), Bytes::from_static(&DATA), durable(), crate::Claim::HotCopy).await;
+        cache.receive(key(1, index), Bytes::from_static(&DATA), durable(), Claim::HotCopy).await;
         cache.pin_part(1, &|index| index == 0).await.unwrap();
         cache.flush().await.unwrap();
         assert_eq!(cache.stats().pinned_bytes, 0);
@@ -359,7 +361,7 @@ async fn hot_chunk_is_offered_again_after_another_node_has_demoted_its_copy() {
     (0..3).for_each(|_| cache.record_read(&keys[0]));
     for key in &keys {
         cache.set_offered(key, true);
-        assert!(!cache.wants(key, crate::Claim::Reused));
+        assert!(!cache.wants(key, REUSED));
     }
     assert_eq!(cache.scan(|it| !it.is_offered).flatten().map(|it| it.key).collect::<Vec<_>>(), [keys[0]]);
 }
@@ -368,28 +370,110 @@ async fn hot_chunk_is_offered_again_after_another_node_has_demoted_its_copy() {
 async fn chunk_that_was_read_again_stays_reused_in_a_drain_however_long_ago_that_was() {
     let cache = full_cache();
     play(&cache, (0..HELD / 4).chain(0..HELD / 8 * 7)).await;
-    assert_eq!(cache.scan(|it| it.claim() == crate::Claim::Reused).flatten().count() as u32, HELD / 4);
+    assert_eq!(cache.scan(|it| matches!(it.claim(), Claim::Reused { .. })).flatten().count() as u32, HELD / 4);
 }
 
 #[tokio::test]
 async fn reuse_moves_with_a_chunk_and_does_not_stay_with_the_demoted_one() {
     let (cache, chunk) = (full_cache(), key(1, 0));
     let claims = || cache.scan(|_| true).flatten().map(|it| (it.claim(), it.copy_claim())).collect::<Vec<_>>();
-    take(&cache, chunk, crate::Claim::Reused).await;
-    assert_eq!(claims(), [(crate::Claim::Reused, Some(crate::Claim::Copy))]);
+    take(&cache, chunk, REUSED).await;
+    assert_eq!(claims(), [(REUSED, Some(Claim::Copy))]);
     cache.demote(&chunk);
-    assert_eq!(claims(), [(crate::Claim::ReadOnce, None)]);
+    assert_eq!(claims(), [(READ_ONCE, None)]);
 }
 
 #[tokio::test]
 async fn copy_of_a_hot_chunk_is_protected_whether_its_demotion_or_its_renewal_comes_last() {
     let (cache, keys) = (full_cache(), [key(0, 0), key(1, 0)]);
     for key in keys {
-        take(&cache, key, crate::Claim::Reused).await;
+        take(&cache, key, REUSED).await;
     }
     cache.demote(&keys[0]);
-    assert!(keys.iter().all(|key| !cache.wants(key, crate::Claim::HotCopy)));
+    assert!(keys.iter().all(|key| !cache.wants(key, Claim::HotCopy)));
     cache.demote(&keys[1]);
     play(&cache, HELD..3 * HELD).await;
     assert_eq!(cache.scan(|it| keys.contains(&it.key)).flatten().count(), 2);
+}
+
+/// Offers all chunks as a drain does, and returns the number that were taken.
+async fn drain(from: &Cache, to: &Cache) -> u32 {
+    let mut taken = 0;
+    for chunk in from.by_value().flatten().filter(|chunk| to.wants(&chunk.key, chunk.claim())) {
+        take(to, chunk.key, chunk.claim()).await;
+        taken += 1;
+    }
+    taken
+}
+
+#[tokio::test]
+async fn drains_of_more_than_fits_keep_what_each_node_has_used_last() {
+    // The receiver is new, or is as full as the senders.
+    for first in [1, 0] {
+        let caches = [(); 4].map(|()| full_cache());
+        let files = |node: usize, count| (0..count).map(move |file| node as u32 * HELD + file);
+        for (node, cache) in caches.iter().enumerate().skip(first) {
+            let passes = [HELD / 4 * 3, HELD / 4 * 3, HELD / 8];
+            play(cache, passes.into_iter().flat_map(|count| files(node, count))).await;
+        }
+        for sender in &caches[1..] {
+            drain(sender, &caches[0]).await;
+        }
+        for sender in &caches[1..] {
+            let again = drain(sender, &caches[0]).await;
+            assert!(again <= HELD / 32, "a second pass has moved {again} chunks");
+        }
+        let missed = play(&caches[0], (first..4).flat_map(|node| files(node, HELD / 8))).await;
+        assert!(missed <= 0.05, "{missed:.2} missed, from node {first}");
+    }
+}
+
+#[tokio::test]
+async fn transfers_leave_the_write_queue_to_clients() {
+    fn is_immediate(work: impl Future<Output = ()>) -> bool {
+        let mut context = std::task::Context::from_waker(std::task::Waker::noop());
+        std::pin::pin!(tokio::task::unconstrained(work)).poll(&mut context).is_ready()
+    }
+
+    let device = formatted(&superblock(64, 16));
+    let cache = cache_on(&device, &CacheOptions { queue_bytes: 8192, ..options(1 << 20) });
+    device.block_writes.store(true, Ordering::Relaxed);
+    let receive = |file| cache.receive(key(file, 0), Bytes::from_static(&DATA), durable(), REUSED);
+    let queued = (1..10_000).take_while(|file| is_immediate(receive(*file))).count();
+    let is_admitted = is_immediate(cache.admit(key(0, 0), Bytes::from_static(&DATA), durable(), Fill::Read));
+    device.block_writes.store(false, Ordering::Relaxed);
+    assert!(queued < 9_999 && is_admitted, "{queued} chunks were queued");
+}
+
+#[tokio::test]
+async fn chunk_that_belongs_on_other_nodes_loses_its_protection_even_if_it_is_hot() {
+    let (cache, keys) = (full_cache(), [0, 1, 2].map(|file| key(file, 0)));
+    for (key, claim) in keys.into_iter().zip([Claim::HotCopy, Claim::HotCopy, REUSED]) {
+        take(&cache, key, claim).await;
+    }
+    (0..3).for_each(|_| cache.record_read(&keys[2]));
+    keys[1..].iter().for_each(|key| cache.make_spare(key));
+    play(&cache, HELD..3 * HELD).await;
+    assert_eq!(keys.map(|key| cache.contains(&key).is_some()), [true, false, false]);
+}
+
+#[tokio::test]
+async fn flood_of_chunks_of_one_age_leaves_the_first_of_them_and_the_hot_set_protected() {
+    let (cache, hot, offered) = (full_cache(), 0..HELD / 8, 100_000..100_000 + 2 * HELD);
+    play(&cache, hot.clone().chain(hot.clone())).await;
+    for key in offered.clone().map(|file| key(file.into(), 0)).filter(|key| cache.wants(key, REUSED)) {
+        take(&cache, key, REUSED).await;
+    }
+    play(&cache, HELD..3 * HELD).await;
+    assert!(play(&cache, hot.chain(offered.take(HELD as usize / 4))).await <= 0.05);
+}
+
+#[tokio::test]
+async fn idle_chunks_of_another_node_make_no_room_for_more_of_them() {
+    let (cache, claim) = (full_cache(), Claim::ReadOnce { idle: 500 });
+    play(&cache, 0..HELD / 2).await;
+    for key in (HELD..3 * HELD).map(|file| key(file.into(), 0)).filter(|key| cache.wants(key, claim)) {
+        take(&cache, key, claim).await;
+    }
+    assert!(play(&cache, (0..HELD / 2).rev()).await <= 0.1);
 }
