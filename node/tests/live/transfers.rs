@@ -8,6 +8,7 @@ use forebay_proto::nfs4::Stateid;
 
 use crate::{
     farm::{Farm, done},
+    imds,
     live::{jobs::sum, operations::run},
 };
 
@@ -17,19 +18,23 @@ const SIZES: [u64; 2] = [100 << 10, 600 << 10];
 const BYTES: u64 = FILES / 2 * (SIZES[0] + SIZES[1]);
 const ZONES: [&str; 3] = ["a", "a", "b"];
 
-fn start(farm: &mut Farm, node: usize) {
+fn start(farm: &mut Farm, node: usize, extra: &[String]) {
     let store = format!("--cache={}", farm.home.path().join(format!("store-{node}")).display());
-    farm.start_with(node, &[store, "--cache-size=110MiB".into(), format!("--zone={}", ZONES[node])]);
+    farm.start_with(node, &[&[store, "--cache-size=110MiB".into(), format!("--zone={}", ZONES[node])], extra].concat());
 }
 
 /// Three nodes that have each file on one disk, and have read none twice.
 fn warm() -> Farm {
-    let mut farm = Farm::new(3);
+    warm_with(Farm::new(3), &[])
+}
+
+/// `extra` has further arguments for the last node.
+fn warm_with(mut farm: Farm, extra: &[String]) -> Farm {
     for file in 0..FILES {
         let path = farm.home.path().join(format!("tree/{file}"));
         fs::write(path, vec![file as u8; SIZES[file as usize % 2] as usize]).unwrap();
     }
-    (0..3).for_each(|node| start(&mut farm, node));
+    (0..3).for_each(|node| start(&mut farm, node, if node == 2 { extra } else { &[] }));
     farm.wait_for_ring();
     farm.wait_for_voters();
     run(&farm, 0, &["warm", "/tree"]);
@@ -62,7 +67,7 @@ async fn restart_moves_nothing_and_drain_moves_the_disk() {
     let mut farm = warm();
     farm.nodes[2].take().unwrap().terminate();
     assert_eq!(total(&farm, "forebay_transfer_received_bytes_total"), 0);
-    start(&mut farm, 2);
+    start(&mut farm, 2, &[]);
     farm.wait_for_ring();
     // After the restart its chunks are only on its disk.
     let text = run(&farm, 2, &["drain"]);
@@ -85,6 +90,37 @@ async fn data_that_was_read_again_has_a_copy_in_another_zone_and_survives_a_kill
         }
     }
     assert!(total(&farm, "forebay_peer_cross_zone_bytes_total") >= BYTES);
+    farm.kill(2);
+    farm.wait_for_ring();
+    assert_eq!(read_all(&farm, 0).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pinned_data_has_a_copy_in_each_zone_which_readers_prefer() {
+    let mut farm = Farm::new(3);
+    // Prefetched small files come from their file owner, in whichever zone.
+    farm.options = "no_root_squash,prefetch=off";
+    let farm = warm_with(farm, &[]);
+    run(&farm, 0, &["pin", "/tree"]);
+    farm.wait("each zone has each file", || {
+        stored_chunks(&farm, 2) == FILES && stored_chunks(&farm, 0) + stored_chunks(&farm, 1) == FILES
+    });
+    let before = total(&farm, "forebay_peer_cross_zone_bytes_total");
+    for node in 0..3 {
+        assert_eq!(read_all(&farm, node).await, 0);
+    }
+    assert_eq!(total(&farm, "forebay_peer_cross_zone_bytes_total"), before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rebalance_recommendation_copies_the_disk_while_the_node_serves_on() {
+    let (endpoint, is_at_risk) = imds::start(imds::REBALANCE);
+    let mut farm = warm_with(Farm::new(3), &[format!("--imds={endpoint}")]);
+    let elsewhere = |farm: &Farm| stored_chunks(farm, 0) + stored_chunks(farm, 1);
+    assert!(elsewhere(&farm) < FILES);
+    is_at_risk.store(true, std::sync::atomic::Ordering::Relaxed);
+    farm.wait("the others have all chunks", || elsewhere(&farm) == FILES);
+    assert_eq!(read_all(&farm, 2).await, 0);
     farm.kill(2);
     farm.wait_for_ring();
     assert_eq!(read_all(&farm, 0).await, 0);

@@ -618,20 +618,10 @@ fn source_bytes(farm: &Farm) -> f64 {
     line.unwrap().parse().unwrap()
 }
 
-/// Starts a mock instance metadata service. Returns its URL and a flag that triggers the spot interruption notice.
-fn mock_imds() -> (String, std::sync::Arc<std::sync::atomic::AtomicBool>) {
-    let service = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let endpoint = format!("http://{}", service.local_addr().unwrap());
-    let warned = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(false));
-    let is_warned = warned.clone();
-    std::thread::spawn(move || serve_imds(&service, &is_warned));
-    (endpoint, warned)
-}
-
 /// The instance is interrupted before its node has found the other nodes.
 #[test]
 fn spot_notice_stops_node_during_bootstrap() {
-    let (endpoint, warned) = mock_imds();
+    let (endpoint, warned) = crate::imds::start(crate::imds::INTERRUPTION);
     let mut farm = Farm::new(3);
     farm.start_with(0, &[format!("--imds={endpoint}")]);
     farm.wait("it waits", || farm.log(0).contains("found 1 of 3 nodes"));
@@ -644,7 +634,7 @@ fn spot_notice_stops_node_during_bootstrap() {
 /// A spot interruption notice has the same effect as SIGTERM.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn spot_notice_drains_node() {
-    let (endpoint, warned) = mock_imds();
+    let (endpoint, warned) = crate::imds::start(crate::imds::INTERRUPTION);
     let mut farm = three_nodes(&[]);
     farm.nodes[0].as_mut().unwrap().terminate();
     farm.nodes[0] = None;
@@ -658,24 +648,4 @@ async fn spot_notice_drains_node() {
     assert!(farm.log(0).contains("Spot interruption notice"), "{}", farm.log(0));
     let again = Session::resume(&options(&farm, 1, "a"), session.clientid, session.sequence + 1).await.unwrap();
     assert_eq!(run_retrying(&again, || ops::at("/tree/file")).await.last().unwrap().status(), Status::Ok);
-}
-
-/// Serves mock instance metadata as strictly as AWS: it requires a token, and returns 404 until there is a notice.
-fn serve_imds(service: &std::net::TcpListener, warned: &std::sync::atomic::AtomicBool) {
-    use std::io::{Read as _, Write as _};
-    for stream in service.incoming() {
-        let (mut stream, mut request) = (stream.unwrap(), vec![0; 4096]);
-        let length = stream.read(&mut request).unwrap();
-        let request = String::from_utf8_lossy(&request[..length]).to_lowercase();
-        let (code, body) = if request.starts_with("put /latest/api/token") && request.contains("ttl-seconds: 21600") {
-            ("200 OK", "a-token".to_owned())
-        } else if !request.contains("x-aws-ec2-metadata-token: a-token") {
-            ("401 Unauthorized", String::new())
-        } else if request.contains("/spot/instance-action") && warned.load(std::sync::atomic::Ordering::Relaxed) {
-            ("200 OK", r#"{"action":"terminate","time":"2099-01-01T00:00:00Z"}"#.to_owned())
-        } else {
-            ("404 Not Found", String::new())
-        };
-        let _ = write!(stream, "HTTP/1.1 {code}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len());
-    }
 }
