@@ -10,6 +10,9 @@ PART = 256 << 10
 PARTS = 8
 # The time within which a lock must be available again after a node has failed.
 LOCK_TIMEOUT = 120
+# A repository is checked and replaced after this many commits. The check opens every object, so at the end of a long run
+# it would outlast the time that a client has to stop.
+COMMITS_MAX = 200
 
 
 class Failed(Exception):
@@ -58,12 +61,18 @@ class Repository:
     """A working copy with its repository on the mount."""
 
     def __init__(self):
-        self.path, self.commits = f"{HOME}/repository-{NUMBER}", 0
+        self.begin(0)
+
+    def begin(self, generation: int) -> None:
+        self.path, self.generation, self.commits = f"{HOME}/repository-{NUMBER}-{generation}", generation, 0
 
     def git(self, *arguments):
         return run("git", "-c", "safe.directory=*", "-c", "user.name=a kernel", "-c", "user.email=kernel@lab", "-C", self.path, *arguments)
 
     def once(self):
+        if self.commits == COMMITS_MAX:
+            self.check()
+            self.begin(self.generation + 1)
         if not os.path.isdir(f"{self.path}/.git"):
             os.makedirs(self.path, exist_ok=True)
             self.git("init", "-q")
