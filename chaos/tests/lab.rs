@@ -1,6 +1,7 @@
 //! Tests of the harness itself: guest output is captured, and a guest that times out leaves no process behind.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
+use forebay_chaos::lab::kernel::Kernel;
 use forebay_chaos::lab::kernel_client::KernelClient;
 use forebay_chaos::lab::net::Net;
 use std::fs;
@@ -46,11 +47,92 @@ fn timed_out_guest_is_killed_with_all_its_processes() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn guest_timers_survive_lost_signals() -> Result<()> {
+    const ROUNDS: usize = 20;
+    let net = Net::create()?;
+    let script = format!("for round in $(seq {ROUNDS}); do sleep 0.01; echo MARK $round.; await $round; done\n");
+    let mut guest = KernelClient::new(&script).kernel(Kernel::UserMode).boot(&net)?;
+    for round in 1..=ROUNDS {
+        guest.wait_for(&format!("MARK {round}."))?;
+        discard_next_alarm(kernel_process(&net)?)?;
+        guest.signal(&round.to_string())?;
+    }
+    guest.wait().map(drop)
+}
+
+/// When a test is killed, only the guest's kernel gets a signal.
+#[test]
+fn guest_programs_do_not_outlive_their_kernel() -> Result<()> {
+    let net = Net::create()?;
+    let script = "echo MARK here\nwhile :; do :; done\n";
+    let mut guest = KernelClient::new(script).kernel(Kernel::UserMode).boot(&net)?;
+    guest.wait_for("MARK here")?;
+    let kernel = kernel_process(&net)?;
+    let programs = processes_with(&net, &format!("TracerPid:\t{kernel}"))?;
+    ensure!(programs.len() >= 2, "init and the script are not among {programs:?}");
+    let statuses: Vec<_>;
+    // SAFETY: these calls take numbers and a local variable. The kernel is an unreaped child of this process.
+    unsafe {
+        libc::prctl(libc::PR_SET_CHILD_SUBREAPER, 1);
+        libc::kill(kernel, libc::SIGKILL);
+        libc::waitid(libc::P_PID, kernel as libc::id_t, &mut std::mem::zeroed(), libc::WEXITED | libc::WNOWAIT);
+        // This ends any survivor, with another status.
+        libc::kill(-kernel, libc::SIGPWR);
+        statuses = programs.into_iter().map(wait_status).collect();
+        libc::kill(-kernel, libc::SIGKILL);
+    }
+    ensure!(statuses.iter().all(|status| matches!(status, Ok(libc::SIGKILL))), "{statuses:?}");
+    Ok(())
+}
+
+/// Traces a process until it receives SIGALRM, and does not deliver that signal.
+fn discard_next_alarm(process: libc::pid_t) -> Result<()> {
+    let request = |request, signal: libc::c_int| {
+        // SAFETY: the requests below access no memory.
+        let result = unsafe { libc::ptrace(request, process, 0_usize, signal as usize) };
+        ensure!(result == 0, "ptrace: {}", std::io::Error::last_os_error());
+        Ok(())
+    };
+    request(libc::PTRACE_SEIZE, 0)?;
+    loop {
+        match libc::WSTOPSIG(wait_status(process)?) {
+            libc::SIGALRM => return request(libc::PTRACE_DETACH, 0),
+            other => request(libc::PTRACE_CONT, other)?,
+        }
+    }
+}
+
+fn wait_status(process: libc::pid_t) -> Result<libc::c_int> {
+    let mut status = 0;
+    // SAFETY: the call writes only to `status`.
+    let result = unsafe { libc::waitpid(process, &mut status, libc::__WALL) };
+    ensure!(result == process, "waitpid: {}", std::io::Error::last_os_error());
+    Ok(status)
+}
+
+/// The User-Mode Linux kernel of a network's only guest.
+fn kernel_process(net: &Net) -> Result<libc::pid_t> {
+    processes_with(net, &format!("PPid:\t{}", std::process::id()))?.pop().context("the guest has no process")
+}
+
+/// The processes of a network that have `line` in their status.
+fn processes_with(net: &Net, line: &str) -> Result<Vec<libc::pid_t>> {
+    let has_line = |pid: &&str| {
+        fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|status| status.lines().any(|each| each == line))
+    };
+    list_processes(net.name())?.split_whitespace().filter(has_line).map(|pid| Ok(pid.parse()?)).collect()
+}
+
+fn list_processes(namespace: &str) -> Result<String> {
+    forebay_chaos::lab::run(std::process::Command::new("ip").args(["netns", "pids", namespace]))
+}
+
 /// The processes that `ip netns` finds in a namespace. A killed one may take a moment to go.
 fn processes_in(name: &str) -> Result<String> {
     let mut remaining = String::new();
     for _ in 0..600 {
-        remaining = forebay_chaos::lab::run(std::process::Command::new("ip").args(["netns", "pids", name]))?;
+        remaining = list_processes(name)?;
         let running =
             |pid: &&str| fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "));
         remaining = remaining.split_whitespace().filter(running).collect::<Vec<_>>().join(" ");

@@ -21,6 +21,8 @@ MOUNT_PORT = 20048
 EXPORT_OPTIONS = "no_root_squash,no_subtree_check,crossmnt"
 # The filer counts as idle after this time without a read, and is not waited for longer than the limit.
 IDLE_SECONDS, MAX_IDLE_WAIT_SECONDS = 0.25, 5
+# A request that takes longer is taken to hang.
+REQUEST_LIMIT_SECONDS = 240
 # The numbers of READ, READDIR and their variants in RFC 1813, RFC 8881 and RFC 7862.
 _READS = {"proc3": (6, 16, 17), "proc4ops": (25, 26, 68)}
 
@@ -44,7 +46,7 @@ class Filer:
     """The client guest's connection to the service. One thread uses it at a time."""
 
     def __init__(self, address: str) -> None:
-        self._stream = socket.create_connection((address, PORT)).makefile("rw")
+        self._stream = socket.create_connection((address, PORT), REQUEST_LIMIT_SECONDS).makefile("rw")
 
     def create_volume(self, volume: Volume, sequences: list[Sequence]) -> None:
         root = f"{FILER_ROOT}/{volume.name}"
@@ -74,7 +76,10 @@ class Filer:
 
     def _call(self, *request: object) -> Any:
         print(json.dumps(request), file=self._stream, flush=True)
-        reply = json.loads(self._stream.readline())
+        try:
+            reply = json.loads(self._stream.readline())
+        except TimeoutError:
+            raise RuntimeError(f"the filer did not answer {request} within {REQUEST_LIMIT_SECONDS} s") from None
         if "error" in reply:
             raise RuntimeError(f"at the filer: {reply['error']}")
         return reply["result"]

@@ -29,10 +29,12 @@ ip address add "$LAB_ADDRESS/24" dev eth0
 ip link set eth0 up
 # A route to the nodes behind the balancer, which pNFS clients contact directly.
 ip route add default via "${LAB_ADDRESS%.*}.1"
+# A name that the host lacks, so that this script cannot power the host off if it outlives its kernel (see user_mode.c).
+mkdir /run/lab-power && ln -s /proc/sysrq-trigger /run/lab-power/trigger
 cd /root || exit 1
 echo LAB-OUTPUT-BEGINS
 sh /run/lab/script 2>&1
 echo "LAB-OUTPUT-ENDS $?"
 # For an emulated machine, a reboot makes the emulator exit.
-if [ "$LAB_SHARE" ]; then echo b; else echo o; fi >/proc/sysrq-trigger
+if [ "$LAB_SHARE" ]; then echo b; else echo o; fi >/run/lab-power/trigger
 sleep 60

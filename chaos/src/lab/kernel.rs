@@ -15,7 +15,7 @@ use anyhow::{Context, Result, bail};
 use super::{in_namespace, package_cache::fetch_cached, require, run};
 
 const FETCH: &str = include_str!("fetch-kernel.sh");
-const XSTATE: &str = include_str!("xstate.c");
+const WORKAROUNDS: &str = include_str!("user_mode.c");
 /// The 9p mount options for host directories in a QEMU guest.
 const SHARE_OPTIONS: &str = "trans=virtio,version=9p2000.L,msize=262144";
 
@@ -41,7 +41,7 @@ pub(super) struct Boot<'a> {
     /// The last byte of the guest's IP and MAC addresses.
     pub host: u8,
     pub memory_mb: u32,
-    /// Applies the workaround for extended register state (`xstate.c`) even on a CPU without AMX.
+    /// Applies the workaround for extended register state (`user_mode.c`) even on a CPU without AMX.
     pub xstate_workaround: bool,
     /// See `KernelClient::processor`.
     pub processor: Option<usize>,
@@ -95,18 +95,12 @@ impl Kernel {
 }
 
 fn user_mode(netns: &str, boot: &Boot) -> Result<Command> {
-    require(&[("linux.uml", "user-mode-linux")])?;
+    require(&[("linux.uml", "user-mode-linux"), ("gcc", "gcc")])?;
     let mut command = in_namespace(netns, Path::new(if boot.processor.is_some() { "taskset" } else { "linux.uml" }));
     if let Some(index) = boot.processor {
         command.args(["--cpu-list", &available_processor(index)?.to_string(), "linux.uml"]);
     }
-    if fs::read_to_string("/proc/cpuinfo")?.contains("amx_tile") || boot.xstate_workaround {
-        let (source, library) = (boot.dir.join("xstate.c"), boot.dir.join("xstate.so"));
-        fs::write(&source, XSTATE)?;
-        run(Command::new("gcc").args(["-O2", "-shared", "-fPIC", "-o"]).arg(&library).arg(&source))
-            .context("building the xstate workaround for CPUs with AMX")?;
-        command.env("LD_PRELOAD", library);
-    }
+    command.env("LD_PRELOAD", build_workarounds(boot)?);
     command.args([
         "root=/dev/root",
         "rootfstype=hostfs",
@@ -123,6 +117,19 @@ fn user_mode(netns: &str, boot: &Boot) -> Result<Command> {
         .arg(format!("uml_dir={}/", boot.dir.display()))
         .arg(format!("eth0=tuntap,{}", boot.tap));
     Ok(command)
+}
+
+/// Compiles `user_mode.c` in the guest's directory, and returns the library.
+fn build_workarounds(boot: &Boot) -> Result<PathBuf> {
+    let (source, library) = (boot.dir.join("user_mode.c"), boot.dir.join("user_mode.so"));
+    fs::write(&source, WORKAROUNDS)?;
+    let mut gcc = Command::new("gcc");
+    if boot.xstate_workaround || fs::read_to_string("/proc/cpuinfo")?.contains("amx_tile") {
+        gcc.arg("-DWHOLE_XSTATE");
+    }
+    run(gcc.args(["-O2", "-shared", "-fPIC", "-o"]).arg(&library).arg(&source))
+        .context("building the workarounds for User-Mode Linux")?;
+    Ok(library)
 }
 
 /// Returns the number of a processor that this process may use. `index` wraps around.

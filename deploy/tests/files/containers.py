@@ -16,7 +16,7 @@ import tarfile
 from collections.abc import Iterator
 
 from chart import CHART, CONTAINER_TOOLS, EXAMPLE, HANG_TIMEOUT, Daemon, Object, wait_for
-from tools import DEPLOY, run
+from tools import DEPLOY, build_user_mode_workarounds, run
 from yaml import safe_load
 
 LAB = DEPLOY.parent / "chaos/src/lab"
@@ -199,9 +199,7 @@ def boot_client(place: pathlib.Path, pods: list[Pod]) -> Daemon:
     command = ["linux.uml", "mem=192M", "root=/dev/root", "rootfstype=hostfs", "rootflags=/", "ro", "quiet", "panic=-1"]
     command += ["con=null", "con0=null,fd:1", "eth0=tuntap,client", f"init={place}/init", f"uml_dir={place}/"]
     command += [f"LAB_ADDRESS={CLIENT}", f"LAB_DIR={place}", "LAB_NAME=client"]
-    if "amx_tile" in pathlib.Path("/proc/cpuinfo").read_text():
-        run("gcc", "-O2", "-shared", "-fPIC", "-o", place / "xstate.so", LAB / "xstate.c")
-        command = ["env", f"LD_PRELOAD={place}/xstate.so", *command]
+    command = ["env", f"LD_PRELOAD={build_user_mode_workarounds(place)}", *command]
     # The guest signals its whole process group when it halts.
     return Daemon(place / "client.log", "setsid", *command)
 

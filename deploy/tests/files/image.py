@@ -5,7 +5,7 @@ import pathlib
 import shutil
 import subprocess
 
-from tools import AWS, DEBIAN, DEPLOY, TOOLS, must_fail, run
+from tools import AWS, DEBIAN, DEPLOY, TOOLS, build_user_mode_workarounds, must_fail, run
 
 # systemd's exposure score times ten, from 0 (confined) to 100 (unconfined). Acting as the clients' users, accessing
 # disks and creating device files alone account for 30. Floating addresses add network administration and raw sockets.
@@ -159,8 +159,6 @@ def boots(place: pathlib.Path, image: pathlib.Path, files: dict[str, str]) -> st
         with (place / disk).open("wb") as file:
             file.truncate(200 << 20)
 
-    # Without this the guest crashes on CPUs with AMX. It has no effect on others.
-    run("gcc", "-O2", "-shared", "-fPIC", "-o", place / "xstate.so", DEPLOY.parent / "chaos/src/lab/xstate.c")
     run("ip", "tuntap", "add", "dev", "guest", "mode", "tap")
     run("ip", "address", "add", "10.79.0.1/24", "dev", "guest")
     run("ip", "link", "set", "guest", "up")
@@ -181,7 +179,7 @@ def boots(place: pathlib.Path, image: pathlib.Path, files: dict[str, str]) -> st
         "eth0=tuntap,guest",
         "con=null",
         "con0=fd:0,fd:1",
-        environment={"LD_PRELOAD": place / "xstate.so"},
+        environment={"LD_PRELOAD": build_user_mode_workarounds(place)},
         status=None,
     )
     output = place / "shared/output"

@@ -47,3 +47,10 @@ def must_fail(what: str, check) -> None:
     except AssertionError:
         return
     raise AssertionError(f"the check did not notice {what}")
+
+
+def build_user_mode_workarounds(place: pathlib.Path) -> pathlib.Path:
+    """Returns the library to preload into linux.uml."""
+    library, source = place / "user_mode.so", DEPLOY.parent / "chaos/src/lab/user_mode.c"
+    run("gcc", "-DWHOLE_XSTATE", "-O2", "-shared", "-fPIC", "-o", library, source)
+    return library
