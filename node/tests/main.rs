@@ -9,7 +9,6 @@ mod encryption;
 mod escapes;
 mod farm;
 mod hostile;
-mod imds;
 mod kerberos;
 mod live;
 mod lost_connection;

@@ -1,7 +1,7 @@
 //! An emulated instance metadata service (IMDSv2) for one machine.
 //!
-//! It listens on 169.254.169.254 inside the machine's namespace, issues tokens, and serves the configured items under
-//! any API version. Unknown items return 404. A request without a valid token returns 401, as on EC2.
+//! It listens on 169.254.169.254 inside the machine's namespace, or on loopback. It issues tokens, and serves the configured
+//! items under any API version. Unknown items return 404. A request without a valid token returns 401, as on EC2.
 
 use std::{
     collections::BTreeMap,
@@ -63,11 +63,30 @@ impl Imds {
     /// Starts the service in the named namespace, for any client with a route to it.
     pub(super) fn start_in(namespace: &str) -> Result<Self> {
         run(Command::new("ip").args(["-n", namespace, "addr", "add", &format!("{ADDRESS}/32"), "dev", "lo"]))?;
+        let name = namespace.to_owned();
+        Self::spawn(move || {
+            enter(&name)?;
+            TcpListener::bind((ADDRESS, 80)).context("the metadata service's port")
+        })
+    }
+
+    /// Starts the service on a free port of loopback. Returns it with its URL.
+    ///
+    /// # Errors
+    /// Fails if the socket or the thread cannot be created.
+    pub fn on_loopback() -> Result<(Self, String)> {
+        let listener = TcpListener::bind("127.0.0.1:0")?;
+        let endpoint = format!("http://{}", listener.local_addr()?);
+        Ok((Self::spawn(|| Ok(listener))?, endpoint))
+    }
+
+    /// Calls `listen` on the service's own thread.
+    fn spawn(listen: impl FnOnce() -> Result<TcpListener> + Send + 'static) -> Result<Self> {
         let shared = Arc::new(Shared::default());
         let (ready_tx, ready_rx) = mpsc::channel();
-        let (state, name) = (shared.clone(), namespace.to_owned());
+        let state = shared.clone();
         let thread = std::thread::Builder::new().name("imds".into()).spawn(move || {
-            let listener = enter(&name).and_then(|()| listen());
+            let listener = listen().and_then(|listener| Ok(listener.set_nonblocking(true).map(|()| listener)?));
             match listener {
                 Ok(listener) => {
                     let _ = ready_tx.send(Ok(()));
@@ -122,12 +141,6 @@ impl Drop for Imds {
     }
 }
 
-fn listen() -> Result<TcpListener> {
-    let listener = TcpListener::bind((ADDRESS, 80)).context("the metadata service's port")?;
-    listener.set_nonblocking(true)?;
-    Ok(listener)
-}
-
 fn serve(listener: &TcpListener, shared: &Shared) {
     while !shared.stop.load(Ordering::Relaxed) {
         match listener.accept() {
@@ -166,9 +179,11 @@ fn reply(request: &str, shared: &Shared) -> (&'static str, String) {
         header
             .is_some_and(|(name, value)| name.eq_ignore_ascii_case("x-aws-ec2-metadata-token") && value.trim() == token)
     });
+    let has_ttl = request.to_ascii_lowercase().contains("\r\nx-aws-ec2-metadata-token-ttl-seconds:");
     let mut words = request.split(' ');
     match (words.next(), words.next()) {
-        (Some("PUT"), Some("/latest/api/token")) => ("200 OK", token),
+        (Some("PUT"), Some("/latest/api/token")) if has_ttl => ("200 OK", token),
+        (Some("PUT"), Some("/latest/api/token")) => ("400 Bad Request", String::new()),
         _ if !has_token => ("401 Unauthorized", String::new()),
         (Some("GET"), Some(path)) => {
             // Strip the API version, which is `latest` or a date.
@@ -210,7 +225,9 @@ mod tests {
             let request = format!("GET /latest/meta-data/{item} HTTP/1.1\r\nx-aws-ec2-metadata-token: {token}\r\n\r\n");
             reply(&request, &service.shared)
         };
-        let token = || reply("PUT /latest/api/token HTTP/1.1\r\n\r\n", &service.shared).1;
+        let put = |header: &str| reply(&format!("PUT /latest/api/token HTTP/1.1\r\n{header}\r\n"), &service.shared);
+        assert_eq!(put("").0, "400 Bad Request");
+        let token = || put("X-aws-ec2-metadata-token-ttl-seconds: 60\r\n").1;
         let first = token();
         assert_eq!(get("another", SPOT_NOTICE).0, "401 Unauthorized");
         assert_eq!(get(&first, SPOT_NOTICE).0, "404 Not Found");

@@ -2,7 +2,7 @@
 
 use std::{io, net::SocketAddr, time::Duration};
 
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::{
     net::{TcpListener, TcpStream},
     task::{JoinError, JoinSet},
@@ -12,6 +12,9 @@ use tokio_util::sync::CancellationToken;
 
 #[doc(hidden)]
 pub use crate::compat::listen::*;
+
+/// The idle time of a connection between nodes before its first keepalive probe.
+const KEEPALIVE: Duration = Duration::from_secs(15);
 
 /// Settings of an accept loop.
 #[derive(Clone, Copy, Debug)]
@@ -72,6 +75,14 @@ impl Acceptor {
             connections.shutdown().await;
         }
     }
+}
+
+/// Enables `TCP_NODELAY` and keepalive on a connection between nodes. An end that sends no pings would otherwise stay
+/// open for ever when the other node vanishes.
+pub fn tune(stream: &TcpStream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / 5);
+    SockRef::from(stream).set_tcp_keepalive(&keepalive)
 }
 
 /// Binds `address` with `SO_REUSEADDR`, so that a restarted node can reuse its port at once. `[::]` serves both address

@@ -55,7 +55,7 @@ use crate::{
     control::{CallError, Control, Handler, Handlers, MESSAGE_MAX, Topic},
     identity::{IdentityError, PeerIdentity, UNAUTHENTICATED_NAME, unauthenticated_client, unauthenticated_server},
     lease_runtime::LeaseRuntime,
-    listen::Acceptor,
+    listen::{Acceptor, tune},
 };
 
 #[allow(clippy::all, reason = "generated from the schema, which has the comments")]
@@ -418,7 +418,7 @@ impl Drop for Handshake {
 }
 
 async fn accept_tls(stream: TcpStream, address: SocketAddr, tls: Arc<ServerConfig>) -> io::Result<TlsConnection> {
-    stream.set_nodelay(true)?;
+    tune(&stream)?;
     let stream = TlsAcceptor::from(tls).accept(stream).await?;
     let connection = stream.get_ref().1;
     let chain = connection.peer_certificates().map(|chain| chain.iter().cloned().map(CertificateDer::into_owned));
@@ -578,7 +578,7 @@ async fn dial(
 ) -> io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
     let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "timed out");
     let stream = time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.map_err(timed_out)??;
-    stream.set_nodelay(true)?;
+    tune(&stream)?;
     let stream = time::timeout(HANDSHAKE_TIMEOUT, connector.connect(name, stream)).await.map_err(timed_out)??;
     if let Some(binding) = binding {
         let bytes = stream.get_ref().1.export_keying_material([0; BINDING_BYTES], BINDING_LABEL, None);

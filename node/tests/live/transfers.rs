@@ -8,7 +8,6 @@ use forebay_proto::nfs4::Stateid;
 
 use crate::{
     farm::{Farm, done},
-    imds,
     live::{jobs::sum, operations::run},
 };
 
@@ -114,11 +113,11 @@ async fn pinned_data_has_a_copy_in_each_zone_which_readers_prefer() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rebalance_recommendation_copies_the_disk_while_the_node_serves_on() {
-    let (endpoint, is_at_risk) = imds::start(imds::REBALANCE);
+    let (imds, endpoint) = forebay_chaos::lab::imds::Imds::on_loopback().unwrap();
     let mut farm = warm_with(Farm::new(3), &[format!("--imds={endpoint}")]);
     let elsewhere = |farm: &Farm| stored_chunks(farm, 0) + stored_chunks(farm, 1);
     assert!(elsewhere(&farm) < FILES);
-    is_at_risk.store(true, std::sync::atomic::Ordering::Relaxed);
+    imds.set("events/recommendations/rebalance", Some(r#"{"noticeTime":"2026-01-01T00:00:00Z"}"#.into()));
     farm.wait("the others have all chunks", || elsewhere(&farm) == FILES);
     assert_eq!(read_all(&farm, 2).await, 0);
     farm.kill(2);

@@ -115,14 +115,40 @@ async fn relayed_clients_are_answered_while_thousands_of_their_mutations_wait_fo
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn relay_link_is_closed_with_its_node_although_the_client_stays_connected() {
     let mut farm = three_nodes(&["--rebalance=off".into()]);
-    let (session, ..) = holder(&farm, 0, "a").await;
-    let connection = Connection::connect(farm.nfs(1), options(&farm, 0, "a").credential).await.unwrap();
-    let args = SequenceArgs { session: session.id, sequence: 1, slot: 60, highest_slot: 63, cache_this: false };
-    assert_eq!(connection.compound(2, &[Op::Sequence(args)]).await.unwrap().0, Status::Ok);
-    assert!(has_relay_link(&farm, 0));
+    let _client = relayed_client(&farm).await;
     farm.kill(0);
     farm.wait("the link is closed", || !has_relay_link(&farm, 0));
-    drop(connection);
+}
+
+/// A machine that loses its power closes no connection, so only keepalive frees an idle one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_connections_of_nodes_have_keepalive() {
+    let farm = three_nodes(&["--rebalance=off".into()]);
+    let _client = relayed_client(&farm).await;
+    for node in 0..3 {
+        let owner = format!("pid={},", farm.nodes[node].as_ref().unwrap().id());
+        let filter = format!("sport != :{}", farm.admin(node).port());
+        // A socket shows another timer while it has unacknowledged data.
+        let mut proven = std::collections::BTreeSet::new();
+        farm.wait("each socket has shown its keepalive timer", || {
+            let listing = std::process::Command::new("ss").args(["-Htnpo", "state", "established", &filter]).output();
+            let listing = String::from_utf8(listing.unwrap().stdout).unwrap();
+            let sockets: Vec<_> = listing.lines().filter(|line| line.contains(&owner)).collect();
+            let ends = |line: &&str| line.split_whitespace().skip(2).take(2).collect::<String>();
+            proven.extend(sockets.iter().filter(|line| line.contains("keepalive")).map(ends));
+            !sockets.is_empty() && sockets.iter().all(|line| proven.contains(&ends(line)))
+        });
+    }
+}
+
+/// A client of node 0, and its connection to node 1.
+async fn relayed_client(farm: &Farm) -> (Session, Connection) {
+    let (session, ..) = holder(farm, 0, "a").await;
+    let connection = Connection::connect(farm.nfs(1), options(farm, 0, "a").credential).await.unwrap();
+    let args = SequenceArgs { session: session.id, sequence: 1, slot: 60, highest_slot: 63, cache_this: false };
+    assert_eq!(connection.compound(2, &[Op::Sequence(args)]).await.unwrap().0, Status::Ok);
+    assert!(has_relay_link(farm, 0));
+    (session, connection)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -621,11 +647,11 @@ fn source_bytes(farm: &Farm) -> f64 {
 /// The instance is interrupted before its node has found the other nodes.
 #[test]
 fn spot_notice_stops_node_during_bootstrap() {
-    let (endpoint, warned) = crate::imds::start(crate::imds::INTERRUPTION);
+    let (imds, endpoint) = forebay_chaos::lab::imds::Imds::on_loopback().unwrap();
     let mut farm = Farm::new(3);
     farm.start_with(0, &[format!("--imds={endpoint}")]);
     farm.wait("it waits", || farm.log(0).contains("found 1 of 3 nodes"));
-    warned.store(true, std::sync::atomic::Ordering::Relaxed);
+    imds.set_spot_notice(Some(std::time::SystemTime::now() + Duration::from_secs(120)));
     let mut node = farm.nodes[0].take().unwrap();
     farm.wait("it exits", || node.exit_status().is_some());
     assert!(node.exit_status().unwrap().success(), "{}", farm.log(0));
@@ -634,14 +660,14 @@ fn spot_notice_stops_node_during_bootstrap() {
 /// A spot interruption notice has the same effect as SIGTERM.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn spot_notice_drains_node() {
-    let (endpoint, warned) = crate::imds::start(crate::imds::INTERRUPTION);
+    let (imds, endpoint) = forebay_chaos::lab::imds::Imds::on_loopback().unwrap();
     let mut farm = three_nodes(&[]);
     farm.nodes[0].as_mut().unwrap().terminate();
     farm.nodes[0] = None;
     farm.start_with(0, &[format!("--imds={endpoint}")]);
     farm.wait_for_ring();
     let session = farm.client(0, "a").await;
-    warned.store(true, std::sync::atomic::Ordering::Relaxed);
+    imds.set_spot_notice(Some(std::time::SystemTime::now() + Duration::from_secs(120)));
     farm.wait("the node has ended", || farm.metrics(0).is_empty());
     // The admin port closes before the drain is complete.
     farm.wait("the drain is complete", || farm.log(0).contains("drained"));

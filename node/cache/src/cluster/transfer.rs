@@ -4,6 +4,10 @@
 //! queued for its disk, and the sender [yields](super::pace) to clients. A transfer is best effort. A late or repeated one is
 //! harmless, because the content of a chunk key never changes.
 
+mod copies;
+#[cfg(test)]
+mod tests;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
@@ -20,7 +24,6 @@ use forebay_cluster::{
 };
 use forebay_coherence::coherence::Coherence;
 use forebay_meta::state::NodeId;
-use forebay_proto::cluster::RingEpoch;
 use forebay_store::{Cache, ChunkKey, Claim, Placement, StoredChunk};
 use futures_util::{StreamExt as _, future::join_all, stream};
 use metrics::{Counter, counter};
@@ -28,7 +31,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    layout::{CrossZoneMeter, Layout, Place, place_of},
+    layout::{CrossZoneMeter, Layout, place_of},
     pace::Pace,
     search::{Holdings, HoldingsService},
     transport::{ChunkPeers, PeerFetch},
@@ -40,13 +43,6 @@ const OFFER_CHUNKS: usize = 512;
 const CONCURRENT_FETCHES: usize = 8;
 /// An offer gets more than its share if it would otherwise take more round trips than this, and might time out.
 const OFFER_ROUND_TRIPS: usize = 32;
-/// The time between two searches for chunks that need a copy. They also take at most `1 / SCAN_SHARE` of a core.
-const SCAN_INTERVAL: Duration = Duration::from_secs(2);
-const SCAN_SHARE: u32 = 100;
-/// Copies follow a new ring after this long, so that a restart moves nothing.
-const RING_SETTLING: Duration = Duration::from_secs(60);
-/// They follow after this long even if the ring keeps changing.
-const RING_SETTLING_MAX: Duration = Duration::from_secs(300);
 /// A node that leaves offers its chunks up to this many times, because receivers may fail or leave too.
 const PASSES_MAX: usize = 3;
 /// How long a sender waits for the empty offer that measures the load.
@@ -88,17 +84,24 @@ impl Offered {
     }
 }
 
-/// The response says for each chunk whether the receiver now stores it. It is `None` if the receiver is leaving too, or
-/// could not fetch a chunk that it wanted.
+/// The response is `None` if the receiver is leaving too, or could not fetch a chunk that it wanted.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Offer(Vec<Offered>);
 
 impl Rpc for Offer {
     const TOPIC: Topic = Topic::Transfers;
     const TIMEOUT: Duration = Duration::from_secs(15);
-    type Response = Option<Vec<bool>>;
+    type Response = Option<Acceptance>;
     type RequestEncoding = Postcard;
     type ResponseEncoding = Postcard;
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Acceptance {
+    /// For each chunk, whether the receiver now stores it.
+    stored: Vec<bool>,
+    /// The bytes that it has taken, which excludes those that it had or declined.
+    taken_bytes: u64,
 }
 
 /// A chunk of an offer that was accepted.
@@ -144,6 +147,8 @@ struct Outbox {
     failed: BTreeSet<NodeId>,
     /// The nodes of an earlier release. Their chunks go to no other node.
     unable: BTreeSet<NodeId>,
+    /// The bytes that receivers have taken in this pass.
+    taken_bytes: u64,
     pace: Pace,
 }
 
@@ -157,29 +162,6 @@ impl Outbox {
         chunks.push(chunk);
         *bytes += u64::from(chunk.length);
         chunks.len() == OFFER_CHUNKS || *bytes >= self.pace.offer_bytes()
-    }
-}
-
-/// Decides when second copies follow a changed ring.
-#[derive(Default)]
-struct Settling {
-    /// The layout that the copies follow, and the epoch of the latest ring.
-    basis: Option<(Layout, RingEpoch)>,
-    /// The times of the first and the latest change that the copies have not followed.
-    changes: Option<(Instant, Instant)>,
-}
-
-impl Settling {
-    /// Records the current layout. If the copies should follow it now, returns the one that they have followed so far.
-    fn observe(&mut self, layout: &Layout, now: Instant) -> Option<Layout> {
-        let epoch = layout.ring.epoch();
-        let (basis, latest) = self.basis.get_or_insert_with(|| (layout.clone(), epoch));
-        if std::mem::replace(latest, epoch) != epoch {
-            self.changes = Some((self.changes.map_or(now, |(first, _)| first), now));
-        }
-        self.changes
-            .take_if(|(first, latest)| now >= (*latest + RING_SETTLING).min(*first + RING_SETTLING_MAX))
-            .map(|_| std::mem::replace(basis, layout.clone()))
     }
 }
 
@@ -263,12 +245,15 @@ impl Transfers {
         self.progress.lock().iter_mut().for_each(|it| it.done_bytes = it.bytes.min(it.done_bytes + bytes));
     }
 
-    /// As [`Transfers::send`] if more offers follow. It then pauses if this node or the receiver `probed` is busy.
+    /// As [`Transfers::send`] if more offers follow. It then pauses if data has moved, and this node or the receiver
+    /// `probed` is busy.
     async fn send_paced(&self, outbox: &mut Outbox, probed: NodeId) -> Vec<Receipt> {
-        let began = Instant::now();
+        let (began, taken_before) = (Instant::now(), outbox.taken_bytes);
         let accepted = self.send(outbox).await;
         let sent = Instant::now();
-        if !outbox.failed.contains(&probed) {
+        if outbox.taken_bytes == taken_before {
+            outbox.pace.record_round(sent - began, Duration::ZERO);
+        } else if !outbox.failed.contains(&probed) {
             // If the node has failed, the next offer finds that.
             let _ =
                 rpc::call_with_timeout(&**self.coherence.control(), probed, &Offer(Vec::new()), PROBE_TIMEOUT).await;
@@ -297,7 +282,8 @@ impl Transfers {
         };
         let mut accepted = Vec::new();
         for (to, outcome, chunks) in join_all(std::mem::take(&mut outbox.offers).into_iter().map(offer)).await {
-            if let Ok(Some(stored)) = outcome {
+            if let Ok(Some(Acceptance { stored, taken_bytes })) = outcome {
+                outbox.taken_bytes = outbox.taken_bytes.saturating_add(taken_bytes);
                 accepted.extend(chunks.into_iter().zip(stored).map(|(chunk, is_stored)| Receipt { chunk, is_stored }));
             } else if outcome.as_ref().is_err_and(|error| error.is_unknown_topic()) {
                 outbox.unable.insert(to);
@@ -309,99 +295,11 @@ impl Transfers {
         accepted
     }
 
-    /// Keeps offering the reused and pinned chunks to the other node that should have each. Never returns.
-    pub async fn keep_copies(&self) {
-        // The era in which the pinned chunks were last offered.
-        let mut era = self.cache.era();
-        let (mut settling, mut pause) = (Settling::default(), SCAN_INTERVAL);
-        loop {
-            tokio::time::sleep(pause).await;
-            let Some(layout) = Layout::of(&self.coherence).filter(|_| !self.is_leaving.load(Relaxed)) else { continue };
-            let earlier = settling.observe(&layout, Instant::now());
-            if let Some(earlier) = &earlier {
-                self.promote_orphans(&layout, earlier).await;
-            }
-            let renews_pins = std::mem::replace(&mut era, self.cache.era()) != era;
-            let busy = self.offer_copies(&layout, earlier.as_ref(), renews_pins).await;
-            pause = SCAN_INTERVAL.max(busy * SCAN_SHARE);
-        }
-    }
-
-    /// Makes the copies whose stripe owner has left reused chunks again, so that they are offered and get a second copy.
-    /// They may be the last ones, so this does not wait for its turn among the offers.
-    async fn promote_orphans(&self, layout: &Layout, earlier: &Layout) {
-        if earlier.ring.members().iter().all(|(node, _)| layout.ring.contains(*node)) {
-            return;
-        }
-        for batch in self.cache.scan(|chunk| chunk.is_copy) {
-            let keys = batch.iter().map(|chunk| &chunk.key);
-            keys.filter(|key| !layout.ring.contains(earlier.owner(place_of(key.file, key.index))))
-                .for_each(|key| self.cache.promote(key));
-            tokio::task::yield_now().await;
-        }
-    }
-
-    /// The other node that should have a chunk which this one has.
-    fn partner(&self, layout: &Layout, place: Place) -> Option<NodeId> {
-        Some(layout.owner(place)).filter(|owner| *owner != self.coherence.me()).or_else(|| layout.copy_holder(place))
-    }
-
-    /// Offers the chunks that are due, also those whose partner was another in the `earlier` layout. Returns the time
-    /// that finding them has taken.
-    async fn offer_copies(&self, layout: &Layout, earlier: Option<&Layout>, renews_pins: bool) -> Duration {
-        let (mut outbox, mut busy, has_moved) = (Outbox::default(), Duration::ZERO, earlier.is_some());
-        let mut batches = self.cache.scan(move |chunk| {
-            (!chunk.is_offered || has_moved || chunk.is_pinned && renews_pins) && chunk.copy_claim().is_some()
-        });
-        loop {
-            let began = Instant::now();
-            let Some(batch) = batches.next() else { break };
-            busy += began.elapsed();
-            for chunk in batch {
-                let place = place_of(chunk.key.file, chunk.key.index);
-                let partner = self.partner(layout, place);
-                let is_due = !chunk.is_offered
-                    || chunk.is_pinned && renews_pins
-                    || earlier.is_some_and(|earlier| self.partner(earlier, place) != partner);
-                let partner = partner.filter(|_| is_due);
-                if chunk.is_offered == partner.is_some() {
-                    self.cache.set_offered(&chunk.key, partner.is_none());
-                }
-                let is_owner = layout.owner(place) == self.coherence.me();
-                let claim = if is_owner { chunk.copy_claim() } else { Some(chunk.claim()) };
-                let Some((to, claim)) = partner.filter(|to| !outbox.failed.contains(to)).zip(claim) else { continue };
-                if outbox.add(to, Offered::new(&chunk, claim)) {
-                    self.record_offered(layout, &self.send_paced(&mut outbox, to).await);
-                }
-            }
-            tokio::task::consume_budget().await;
-        }
-        self.record_offered(layout, &self.send(&mut outbox).await);
-        busy
-    }
-
-    /// Marks chunks as offered, and leaves the protection of those that their stripe owner has taken to that node.
-    fn record_offered(&self, layout: &Layout, sent: &[Receipt]) {
-        let me = self.coherence.me();
-        for Receipt { chunk, is_stored } in sent {
-            self.cache.set_offered(&chunk.key(), true);
-            // A node that is out of the ring, as in a quarantine, owns its chunks again when it returns.
-            if !is_stored || !layout.ring.contains(me) || !matches!(chunk.claim(), Some(Claim::Reused { .. })) {
-                continue;
-            }
-            if layout.copy_holder(place_of(chunk.file, chunk.index)) == Some(me) {
-                self.cache.demote(&chunk.key());
-            } else {
-                self.cache.make_spare(&chunk.key());
-            }
-        }
-    }
-
-    /// Returns `false` if the sender has not delivered a chunk that it still has.
-    async fn receive(&self, from: NodeId, chunk: Offered) -> bool {
-        let (key, Some(claim)) = (chunk.key(), chunk.claim()) else { return true };
+    /// Returns the bytes taken, or `None` if the sender has not delivered a chunk that it still has.
+    async fn receive(&self, from: NodeId, chunk: Offered) -> Option<u64> {
+        let (key, Some(claim)) = (chunk.key(), chunk.claim()) else { return Some(0) };
         if !self.cache.wants(&key, claim) {
-            return true;
+            return Some(0);
         }
         let bytes = match self.cache.peek(&key) {
             Some(bytes) => bytes,
@@ -411,145 +309,37 @@ impl Transfers {
                     self.cross_zone.count(from, bytes.len());
                     bytes
                 }
-                fetched => return fetched == PeerFetch::Miss,
+                fetched => return (fetched == PeerFetch::Miss).then_some(0),
             },
         };
         if bytes.len() == chunk.length as usize {
             let placement = Placement { export: chunk.export, durable: true, pinned: false, expires: chunk.expires };
             self.cache.receive(key, bytes, placement, claim).await;
         }
-        true
+        Some(chunk.length.into())
     }
 }
 
 #[async_trait]
 impl Service<Offer> for Transfers {
-    async fn handle(&self, from: NodeId, Offer(chunks): Offer) -> Option<Option<Vec<bool>>> {
+    async fn handle(&self, from: NodeId, Offer(chunks): Offer) -> Option<Option<Acceptance>> {
         if chunks.len() > OFFER_CHUNKS {
             return None;
+        }
+        if self.is_leaving.load(Relaxed) {
+            return Some(None);
         }
         // More fetches would only queue, at the network, the disk or the processors, in front of clients' calls.
         let receiving = self.receiving.clone();
         let share = CONCURRENT_FETCHES / (Arc::strong_count(&receiving) - 1);
         let share = share.max(chunks.len().div_ceil(OFFER_ROUND_TRIPS)).clamp(1, CONCURRENT_FETCHES);
-        let received = stream::iter(chunks.clone()).map(|chunk| self.receive(from, chunk)).buffer_unordered(share);
-        let is_accepted = !self.is_leaving.load(Relaxed) && received.all(std::future::ready).await;
-        Some(is_accepted.then(|| chunks.iter().map(|chunk| self.cache.is_stored(&chunk.key())).collect()))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::{collections::VecDeque, future::pending};
-
-    use bytes::Bytes;
-    use forebay_cluster::control::{CallError, Control};
-    use forebay_store::{CacheOptions, StoreOptions};
-    use futures_util::FutureExt as _;
-
-    use super::*;
-
-    /// Peers that never respond. Each request has a clone of the `Arc`.
-    struct Busy(Arc<()>);
-
-    #[async_trait]
-    impl Control for Busy {
-        async fn call(&self, _: NodeId, _: Topic, _: Bytes, _: Duration) -> Result<Bytes, CallError> {
-            pending().await
+        let mut received = stream::iter(chunks.clone()).map(|chunk| self.receive(from, chunk)).buffer_unordered(share);
+        let mut taken_bytes = 0;
+        while let Some(taken) = received.next().await {
+            let Some(bytes) = taken else { return Some(None) };
+            taken_bytes += bytes;
         }
-    }
-
-    #[async_trait]
-    impl ChunkPeers for Busy {
-        async fn fetch(&self, _: NodeId, _: u64, _: ChunkKey, _: u64, _: bool) -> PeerFetch {
-            let _request = self.0.clone();
-            pending().await
-        }
-
-        fn usual_time(&self, _: NodeId) -> Option<Duration> {
-            None
-        }
-    }
-
-    fn node() -> (tempfile::TempDir, Arc<Busy>, Arc<Transfers>) {
-        let (directory, peers) = (tempfile::tempdir().unwrap(), Arc::new(Busy(Arc::default())));
-        let store = Some(StoreOptions { bytes: Some(256 << 20), ..StoreOptions::at(directory.path()) });
-        let cache = Cache::open(CacheOptions { store, ..CacheOptions::ram(1 << 20) }).unwrap();
-        let transfers = Transfers::new(cache, peers.clone(), Coherence::new(NodeId(1), 1, peers.clone()));
-        (directory, peers, transfers)
-    }
-
-    #[test]
-    fn copies_follow_a_ring_that_has_settled_or_that_never_settles() {
-        let start = Instant::now();
-        let followed = |epoch_at: fn(u64) -> u64| {
-            let mut settling = Settling::default();
-            let observe = |at| {
-                let earlier =
-                    settling.observe(&Layout::of_nodes(epoch_at(at), &[1]), start + Duration::from_secs(at))?;
-                Some((at, earlier.ring.epoch().0))
-            };
-            (0..700).filter_map(observe).collect::<Vec<_>>()
-        };
-        assert!(followed(|_| 7).is_empty());
-        assert_eq!(followed(|at| (at / 10).min(2)), [(80, 0)]);
-        assert_eq!(followed(|at| at / 40), [(340, 0), (660, 8)]);
-    }
-
-    #[tokio::test]
-    async fn copies_whose_stripe_owner_has_left_are_due_for_a_copy_of_their_own() {
-        let ((_directory, _, transfers), earlier) = (node(), Layout::of_nodes(1, &[1, 2, 3, 4]));
-        let (cache, placement) = (&transfers.cache, Placement { durable: true, ..Placement::default() });
-        let files =
-            |owner| (1..200).filter(|file| earlier.owner(place_of(*file, 0)) == NodeId(owner)).collect::<Vec<_>>();
-        for (file, claim) in files(2).into_iter().chain(files(3)).zip([Claim::Copy, Claim::HotCopy].repeat(100)) {
-            let key = ChunkKey { file, version: 1, index: 0 };
-            cache.receive(key, Bytes::from_static(b"data"), placement, claim).await;
-            cache.flush().await.unwrap();
-            cache.set_offered(&key, true);
-        }
-        for (nodes, expected) in [([1, 2, 3, 4, 5].as_slice(), Vec::new()), (&[1, 3, 4, 5], files(2))] {
-            transfers.promote_orphans(&Layout::of_nodes(2, nodes), &earlier).await;
-            let due = cache.scan(|chunk| !chunk.is_offered && chunk.copy_claim().is_some());
-            assert_eq!(
-                due.flatten().map(|chunk| chunk.key.file).collect::<BTreeSet<_>>(),
-                BTreeSet::from_iter(expected)
-            );
-        }
-    }
-
-    #[tokio::test]
-    async fn hot_chunk_stays_protected_at_its_copy_holder_and_until_its_stripe_owner_stores_it() {
-        let ((_directory, _, transfers), layout) = (node(), Layout::of_nodes(1, &[1, 2, 3]));
-        let (cache, placement) = (&transfers.cache, Placement { durable: true, ..Placement::default() });
-        let mut files = (1..).filter(|file| layout.owner(place_of(*file, 0)) == NodeId(2));
-        for (holder, is_stored, is_spare) in [(1, true, false), (3, true, true), (3, false, false)] {
-            let file = files.find(|file| layout.copy_holder(place_of(*file, 0)) == Some(NodeId(holder))).unwrap();
-            let key = ChunkKey { file, version: 1, index: 0 };
-            cache.receive(key, Bytes::from_static(b"data"), placement, Claim::Reused { idle: 0 }).await;
-            cache.flush().await.unwrap();
-            cache.get(&key).await.unwrap();
-            let stored = || cache.scan(|chunk| chunk.key == key).flatten().next().unwrap();
-            let chunk = Offered::new(&stored(), stored().claim());
-            transfers.record_offered(&layout, &[Receipt { chunk, is_stored }]);
-            assert_eq!(stored().is_copy, is_spare, "holder {holder}, stored: {is_stored}");
-        }
-    }
-
-    #[tokio::test]
-    async fn senders_share_the_fetches_of_a_receiver() {
-        let (_directory, peers, transfers) = node();
-        let chunk =
-            |index| Offered { file: 1, version: 1, index, length: 1, export: 1, expires: None, claim: 1, idle: 0 };
-        for (senders, chunks, expected) in [(1, 32, 8), (4, 32, 8), (12, 32, 12), (4, 512, 32)] {
-            let mut offers = VecDeque::new();
-            // Each sender follows its first offer with a second.
-            for _ in 0..2 * senders {
-                offers.truncate(senders - 1);
-                offers.push_front(transfers.handle(NodeId(2), Offer((0..chunks).map(chunk).collect())));
-                assert!((&mut offers[0]).now_or_never().is_none());
-            }
-            assert_eq!(Arc::strong_count(&peers.0) - 1, expected, "{senders} senders");
-        }
+        let stored = chunks.iter().map(|chunk| self.cache.is_stored(&chunk.key())).collect();
+        Some(Some(Acceptance { stored, taken_bytes }))
     }
 }

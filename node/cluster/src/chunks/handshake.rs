@@ -14,9 +14,12 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 use super::{
     metrics::Refused,
-    stream::{Step, Stream, Wire, tune},
+    stream::{Step, Stream, Wire},
 };
-use crate::identity::{PeerIdentity, Protection};
+use crate::{
+    identity::{PeerIdentity, Protection},
+    listen::tune,
+};
 
 /// Handshake timeout. Allows for two round trips and two signatures on a busy machine.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -16,7 +16,6 @@ use std::{
 use bytes::{Buf, Bytes, BytesMut};
 use forebay_proto::cluster::frame::Payload;
 use rustls::{Connection, pki_types::CertificateDer};
-use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, Interest},
     net::TcpStream,
@@ -37,8 +36,6 @@ const TLS_READ_BYTES: usize = 128 << 10;
 const TLS_WRITE_BYTES: usize = 256 << 10;
 /// How long to wait for the peer to close after this side has shut down writing.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// TCP keepalive time. It lets the kernel detect a dead peer on the server side, which sends no pings.
-const KEEPALIVE: Duration = Duration::from_secs(15);
 
 /// The transport of a connection: plain TCP, rustls, or TLS records that the kernel or this process protects.
 pub(super) enum Stream {
@@ -107,13 +104,6 @@ impl Stream {
 
 fn into_parts((buffered, session): (BufReader<TcpStream>, impl Into<Connection>)) -> (TcpStream, Connection) {
     (buffered.into_inner(), session.into())
-}
-
-/// Enables `TCP_NODELAY` and keepalive.
-pub(super) fn tune(stream: &TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / 5);
-    SockRef::from(stream).set_tcp_keepalive(&keepalive)
 }
 
 impl AsyncWrite for Stream {

@@ -448,6 +448,7 @@ struct Target {
 /// Connects to a node's NFS port and performs the relay handshake, over TLS if `tls_links` is given.
 async fn connect(key: &hmac::Key, to: Target, client: &Client, tls_links: Option<&Links>) -> Option<Connection> {
     let tcp = timeout(CONNECT_TIMEOUT, TcpStream::connect(to.address)).await.ok()?.ok()?;
+    forebay_cluster::listen::tune(&tcp).ok()?;
     timeout(HANDSHAKE_TIMEOUT, open_link(key, to.node, tcp, client, tls_links)).await.ok()?
 }
 
