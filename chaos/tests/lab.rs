@@ -1,10 +1,13 @@
 //! Tests of the harness itself: guest output is captured, and a guest that times out leaves no process behind.
 
 use anyhow::{Context, Result, ensure};
+use forebay_chaos::lab::cluster::{Cluster, Options, light_address};
 use forebay_chaos::lab::kernel::Kernel;
 use forebay_chaos::lab::kernel_client::KernelClient;
 use forebay_chaos::lab::net::Net;
+use socket2::{Domain, Socket, Type};
 use std::fs;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 #[test]
@@ -23,6 +26,32 @@ fn guest_runs_a_script_and_receives_variables_and_signals() -> Result<()> {
         outcome.output.lines().map(|line| format!("{}\n", line.split(" @").next().unwrap_or(line))).collect();
     ensure!(stripped == expected, "{outcome:?}");
     Ok(())
+}
+
+#[test]
+fn balancer_accepts_the_ports_that_were_connected_to_a_terminated_machine() -> Result<()> {
+    let net = Net::create()?;
+    let mut cluster = Cluster::start(&net, Options::default())?;
+    let (frontend, namespace) = (cluster.frontend(0), cluster.client_namespace().to_owned());
+    let connect = |port| -> Result<Socket> {
+        forebay_chaos::lab::namespace::enter(&namespace)?;
+        let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+        socket.set_linger(Some(Duration::ZERO))?;
+        socket.bind(&SocketAddr::from((light_address(0), port)).into())?;
+        socket.connect(&frontend.into()).with_context(|| format!("connecting from port {port}"))?;
+        Ok(socket)
+    };
+    let connect_all = || -> Result<Vec<_>> {
+        std::thread::scope(|scope| scope.spawn(|| (700..760).map(connect).collect()).join().unwrap())
+    };
+    let sockets = connect_all()?;
+    ensure!(!cluster.balancer().unwrap().clients_of(&[cluster.address(0)]).is_empty());
+    cluster.terminate(0)?;
+    cluster.wait_until("the target is removed", |cluster| {
+        cluster.balancer().is_some_and(|balancer| balancer.healthy().len() == 2 && balancer.all_healthy())
+    })?;
+    drop(sockets);
+    connect_all().map(drop)
 }
 
 /// The User-Mode Linux workaround for CPUs with AMX is harmless on other CPUs.

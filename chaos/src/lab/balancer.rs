@@ -28,8 +28,11 @@ use parking_lot::Mutex;
 
 use super::{
     namespace::{enter, nft},
-    reset, run,
+    require, reset, run,
 };
+
+/// Health checks after which the connections of an unhealthy target count as reset.
+const RESET_ROUNDS: u32 = 2;
 
 /// Health check and deregistration settings.
 #[derive(Clone, Copy, Debug)]
@@ -57,6 +60,8 @@ struct Target {
     is_healthy: bool,
     /// Consecutive checks that contradicted `is_healthy`.
     streak: u32,
+    /// Consecutive failed checks.
+    failures: u32,
     /// When deregistration takes effect.
     removed_at: Option<Instant>,
 }
@@ -83,8 +88,9 @@ impl Balancer {
     /// the same port, and serve `/healthz` on `admin_port`.
     ///
     /// # Errors
-    /// Fails if nftables rejects the rules.
+    /// Fails if `conntrack` is missing, or nftables rejects the rules.
     pub fn start(namespace: &str, frontend: SocketAddrV4, admin_port: u16, options: Options) -> Result<Self> {
+        require(&[("conntrack", "conntrack")])?;
         for setting in [
             "net.ipv4.ip_forward=1",
             "net.netfilter.nf_conntrack_tcp_timeout_established=350",
@@ -123,7 +129,7 @@ impl Balancer {
 
     /// Adds a target, which receives connections once it is healthy.
     pub fn register(&self, target: Ipv4Addr) {
-        let initial = Target { is_healthy: false, streak: 0, removed_at: None };
+        let initial = Target { is_healthy: false, streak: 0, failures: 0, removed_at: None };
         self.shared.targets.lock().insert(target, initial);
     }
 
@@ -193,7 +199,7 @@ impl Shared {
                     Err(error) => eprintln!("balancer: {error:#}"),
                 }
             }
-            if let Err(error) = self.reset_unhealthy_connections() {
+            if let Err(error) = self.reset_unhealthy_connections().and_then(|()| self.forget_terminated_targets()) {
                 eprintln!("balancer: {error:#}");
             }
             std::thread::sleep(self.options.interval.saturating_sub(started.elapsed()));
@@ -211,6 +217,7 @@ impl Shared {
         for (address, is_up) in results {
             let Some(target) = targets.get_mut(&address) else { continue };
             target.streak = if is_up == target.is_healthy { 0 } else { target.streak + 1 };
+            target.failures = if is_up { 0 } else { target.failures + 1 };
             let threshold = if is_up { self.options.healthy_after } else { self.options.unhealthy_after };
             if target.streak >= threshold {
                 *target = Target { is_healthy: is_up, streak: 0, ..*target };
@@ -290,6 +297,19 @@ impl Shared {
         nft(&self.namespace, &format!("add element ip balancer ended {{ {elements} }}\n"))?;
         for flow in doomed {
             reset::provoke_challenge_ack(self.frontend, flow.client)?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the conntrack entries of the targets that are deregistered and have had their connections reset. They would
+    /// lead a new connection from the same port to a machine that is off.
+    fn forget_terminated_targets(&self) -> Result<()> {
+        let mut targets = self.targets.lock().clone();
+        targets.retain(|_, it| it.removed_at.is_some() && it.failures >= self.options.unhealthy_after + RESET_ROUNDS);
+        for target in targets.keys() {
+            let filter = ["--orig-dst", &self.frontend.ip().to_string(), "--reply-src", &target.to_string()];
+            // The exit status is 1 if there are none.
+            Command::new("conntrack").arg("--delete").args(filter).output().context("running conntrack")?;
         }
         Ok(())
     }

@@ -174,12 +174,12 @@ fn handle(mut stream: TcpStream, shared: &Shared) -> Result<()> {
 
 fn reply(request: &str, shared: &Shared) -> (&'static str, String) {
     let token = format!("token-{}-of-the-laboratory", shared.token.load(Ordering::Relaxed));
-    let has_token = request.lines().any(|line| {
-        let header = line.split_once(':');
-        header
-            .is_some_and(|(name, value)| name.eq_ignore_ascii_case("x-aws-ec2-metadata-token") && value.trim() == token)
-    });
-    let has_ttl = request.to_ascii_lowercase().contains("\r\nx-aws-ec2-metadata-token-ttl-seconds:");
+    let has_header = |wanted: &str, expected: &str| {
+        let mut headers = request.lines().filter_map(|line| line.split_once(':'));
+        headers.any(|(name, value)| name.eq_ignore_ascii_case(wanted) && value.trim() == expected)
+    };
+    let has_token = has_header("x-aws-ec2-metadata-token", &token);
+    let has_ttl = has_header("x-aws-ec2-metadata-token-ttl-seconds", "21600");
     let mut words = request.split(' ');
     match (words.next(), words.next()) {
         (Some("PUT"), Some("/latest/api/token")) if has_ttl => ("200 OK", token),
@@ -227,7 +227,8 @@ mod tests {
         };
         let put = |header: &str| reply(&format!("PUT /latest/api/token HTTP/1.1\r\n{header}\r\n"), &service.shared);
         assert_eq!(put("").0, "400 Bad Request");
-        let token = || put("X-aws-ec2-metadata-token-ttl-seconds: 60\r\n").1;
+        assert_eq!(put("X-aws-ec2-metadata-token-ttl-seconds: 21601\r\n").0, "400 Bad Request");
+        let token = || put("X-aws-ec2-metadata-token-ttl-seconds: 21600\r\n").1;
         let first = token();
         assert_eq!(get("another", SPOT_NOTICE).0, "401 Unauthorized");
         assert_eq!(get(&first, SPOT_NOTICE).0, "404 Not Found");
