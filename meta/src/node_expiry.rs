@@ -15,6 +15,11 @@ const REMOVE_AFTER_MS: u64 = 4 * 3_600_000;
 const EARLY_REMOVAL_NODES: usize = NODES_MAX / 8 * 5;
 /// Minimum time since lease expiry for an early removal. It lets the node's clients fail over or expire.
 const EARLY_REMOVAL_MIN_MS: u64 = 600_000;
+/// Failed nodes are also removed early while they outnumber both this and the live nodes. Each costs the leader a
+/// replication stream, and every replica a longer record for each log entry.
+const FAILED_RETAINED: usize = 16;
+/// Minimum time since lease expiry for that removal. A node that is cut off may have to be fenced for 16 minutes.
+const SURPLUS_REMOVAL_MIN_MS: u64 = 20 * 60_000;
 
 /// Returns the next node to remove.
 pub fn next(state: &State, group: &GroupView) -> Option<NodeId> {
@@ -24,12 +29,14 @@ pub fn next(state: &State, group: &GroupView) -> Option<NodeId> {
     if let Some((id, _)) = oldest.filter(|(_, node)| has_failed_for(REMOVE_AFTER_MS)(node.lease_until_ms)) {
         return Some(id);
     }
-    if state.nodes.iter().count() > EARLY_REMOVAL_NODES {
+    let (registered, failures) = (state.nodes.iter().count(), failed().count());
+    let is_full = registered > EARLY_REMOVAL_NODES;
+    if is_full || failures > FAILED_RETAINED.max(registered - failures) {
+        let is_old = has_failed_for(if is_full { EARLY_REMOVAL_MIN_MS } else { SURPLUS_REMOVAL_MIN_MS });
         let has_clients = |id: NodeId| state.clients.iter().any(|client| client.home.node == id);
-        let mut expired: Vec<_> =
-            failed().filter(|(_, node)| has_failed_for(EARLY_REMOVAL_MIN_MS)(node.lease_until_ms)).collect();
+        let mut expired: Vec<_> = failed().filter(|(_, node)| is_old(node.lease_until_ms)).collect();
         expired.sort_by_key(|(_, node)| node.lease_until_ms);
-        if let Some((id, _)) = expired.into_iter().find(|(id, _)| !has_clients(*id)) {
+        if let Some((id, _)) = expired.into_iter().find(|(id, _)| !group.voters.contains(id) && !has_clients(*id)) {
             return Some(id);
         }
     }
@@ -64,6 +71,11 @@ mod tests {
         apply(state, &Command::Tick { now_ms: state.now_ms + ms });
     }
 
+    fn remove_all(state: &mut State, group: &GroupView) -> Vec<NodeId> {
+        let remove = || next(state, group).inspect(|&node| drop(apply(state, &Command::Leave { node })));
+        std::iter::from_fn(remove).collect()
+    }
+
     #[test]
     fn failed_node_is_removed_after_four_hours() {
         let (mut state, group) = (State::default(), GroupView::default());
@@ -78,21 +90,32 @@ mod tests {
     #[test]
     fn node_table_stays_bounded_under_churn() {
         let (mut state, group) = (State::default(), GroupView::default());
-        // Every twenty minutes, 300 short-lived nodes join.
+        // Every eleven minutes, 330 short-lived nodes join.
         for _ in 0..20 {
-            for _ in 0..300 {
+            for _ in 0..330 {
                 join(&mut state, true);
             }
-            advance(&mut state, 1_200_000);
-            while let Some(node) = next(&state, &group) {
-                apply(&mut state, &Command::Leave { node });
-            }
-            assert!(state.nodes.iter().count() <= EARLY_REMOVAL_NODES);
+            advance(&mut state, 660_000);
+            remove_all(&mut state, &group);
+            assert!((330..=EARLY_REMOVAL_NODES).contains(&state.nodes.iter().count()));
         }
-        assert!(
-            state.nodes.iter().count() > EARLY_REMOVAL_NODES - 300,
-            "recently failed nodes are retained for four hours"
-        );
+    }
+
+    #[test]
+    fn surplus_of_failed_nodes_is_removed_once_it_needs_no_fencing() {
+        for (live, failed, removed) in [(3, 16, 0), (3, 20, 4), (50, 50, 0), (50, 60, 10)] {
+            let (mut state, group) = (State::default(), GroupView { voters: [NodeId(1)].into(), ..Default::default() });
+            for _ in 0..failed {
+                join(&mut state, true);
+            }
+            advance(&mut state, NODE_LEASE_MS + SURPLUS_REMOVAL_MIN_MS - 1);
+            for _ in 0..live {
+                join(&mut state, true);
+            }
+            assert_eq!(next(&state, &group), None);
+            advance(&mut state, 1);
+            assert_eq!(remove_all(&mut state, &group), (2..).take(removed).map(NodeId).collect::<Vec<_>>());
+        }
     }
 
     #[test]

@@ -104,6 +104,8 @@ pub(super) async fn maintain(shared: Arc<PeerShared>, link: Arc<Link>, links: Ve
         }
         backoff = (backoff * 2).min(backoff_max);
     }
+    // The links' last updates may have overtaken each other.
+    shared.gauges.update(false, &shared.latency);
 }
 
 async fn drain(shared: Arc<PeerShared>, mut connection: ClientConnection) {
