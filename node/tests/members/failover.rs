@@ -189,8 +189,40 @@ async fn draining_node_sends_new_clients_past_drains_that_are_not_announced_duri
     assert!(!farm.log(1).contains("drain announced"), "{}", farm.log(1));
 }
 
-/// `has_begun` is a line of the log.
 async fn send_clients_past_draining_nodes(farm: &Farm, has_begun: &str) {
+    let mut held = hold_two_drains(farm, has_begun).await;
+    for owner in 0..8 {
+        farm.client(0, &format!("new {owner}")).await;
+    }
+    assert_eq!(farm.status(2).unwrap().clients, 8);
+    assert!(held.try_join_next().is_none() && !farm.log(1).contains("drain timed out"), "{}", farm.log(1));
+}
+
+/// The load balancer sends some migrated clients back to the draining node, where their back channel would not last.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn draining_node_makes_clients_reconnect_that_need_a_new_session() {
+    let farm = three_nodes(&["--rebalance=off".into()]);
+    let mut lost = Vec::new();
+    for home in 0..3 {
+        let session = farm.client(home, &format!("lost {home}")).await;
+        lost.push(session.id);
+        session.close().await.unwrap();
+    }
+    let (live, _held) = (farm.client(2, "live").await, hold_two_drains(&farm, "drain announced").await);
+    let call = async |node, session| {
+        let connection = Connection::connect(farm.nfs(node), options(&farm, node, "").credential).await.unwrap();
+        let args = SequenceArgs { session, sequence: 1, slot: 60, highest_slot: 63, cache_this: false };
+        (connection.compound(2, &[Op::Sequence(args)]).await.unwrap().0, connection.null().await.is_ok())
+    };
+    for (home, session) in lost.into_iter().enumerate() {
+        assert_eq!(call(0, session).await, (Status::BadSession, false), "a session of node {home}");
+        assert_eq!(call(2, session).await, (Status::BadSession, true), "a session of node {home}");
+    }
+    assert_eq!(call(0, live.id).await, (Status::Ok, true));
+}
+
+/// Makes nodes 0 and 1 drain, and returns the calls that keep them from finishing. `has_begun` is a line of the log.
+async fn hold_two_drains(farm: &Farm, has_begun: &str) -> tokio::task::JoinSet<Result<(), CallError>> {
     let mut writers = Vec::new();
     for (node, name) in ["a", "b"].into_iter().enumerate() {
         let session = farm.client(node, name).await;
@@ -214,11 +246,7 @@ async fn send_clients_past_draining_nodes(farm: &Farm, has_begun: &str) {
         farm.wait("the drain has begun", || farm.log(node).contains("moving clients to other nodes"));
         farm.wait(has_begun, || farm.log(node).contains(has_begun));
     }
-    for owner in 0..8 {
-        farm.client(0, &format!("new {owner}")).await;
-    }
-    assert_eq!(farm.status(2).unwrap().clients, 8);
-    assert!(held.try_join_next().is_none() && !farm.log(1).contains("drain timed out"), "{}", farm.log(1));
+    held
 }
 
 /// A farm nearly always has a client that is migrating, or that has vanished with its node.

@@ -312,6 +312,9 @@ impl Execution<'_> {
         if let Ok(node) = self.cx.file() {
             self.relay.load.record_use(&node.export);
         }
+        if self.reply.status == Status::BadSession {
+            self.relay.on_lost_session(self.cx.server);
+        }
         let encoded = self.reply.finish();
         if let Some(slot) = self.slot.take() {
             slot.finish(&encoded);

@@ -101,6 +101,7 @@ pub async fn serve(server: Arc<Server>, stream: TcpStream, peer: std::net::Socke
         busy_since: None,
         is_quick: false,
         is_lockstep: false,
+        is_dismissed: false,
         eof: false,
         logged_version: false,
     };
@@ -156,6 +157,8 @@ struct Connection<'a> {
     is_quick: bool,
     /// The buffered calls arrived soon after the last replies, with idle time between: client and node are in lockstep.
     is_lockstep: bool,
+    /// The connection ends as after a migration. See [`Relay::on_lost_session`].
+    is_dismissed: bool,
     eof: bool,
     logged_version: bool,
 }
@@ -205,6 +208,8 @@ impl Connection<'_> {
             let has_output = !self.output.is_empty() || self.stream.unsent_bytes() > 0;
             let idle = self.running.is_empty() && !has_output;
             draining |= self.stream.is_exhausted();
+            // Another call may hang, and must not keep the connection open but unread.
+            self.is_dismissed |= self.relay.take_dismissal() && self.running.is_empty();
             let migration = self.migration();
             if idle && (draining || self.eof || migration == MigrationState::Gone && self.callback_queue.is_empty()) {
                 return Ok(());
@@ -274,6 +279,9 @@ impl Connection<'_> {
 
     /// The migration state of the client that uses the connection.
     fn migration(&mut self) -> MigrationState {
+        if self.is_dismissed {
+            return MigrationState::Gone;
+        }
         let current = self.client.as_ref().map(|(client, _)| client.id);
         if let Some(client) = self.relay.client(current) {
             let migration = client.watch_migration();

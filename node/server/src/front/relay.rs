@@ -27,7 +27,7 @@ use forebay_client::{
 };
 use forebay_meta::state::NodeId;
 use forebay_proto::{
-    nfs4::ClientId,
+    nfs4::{ClientId, Status},
     rpc::{AcceptStatus, AuthFlavor, AuthStatus, Call, CallHeader, Credential, Reply, ReplyHeader},
     xdr::{Encoded, Reader, Writer},
 };
@@ -41,7 +41,7 @@ use tokio::{net::TcpStream, sync::mpsc, time::timeout};
 
 use super::{
     outcome::Outcome,
-    route::{Route, RoutingKey, locate},
+    route::{Route, RoutingKey, has_successor, locate},
 };
 #[doc(hidden)]
 pub use crate::compat::relay::*;
@@ -131,6 +131,8 @@ pub struct Relay {
     callbacks: Arc<Callbacks>,
     /// See [`PASS_CALLBACKS`].
     forwards_callbacks: AtomicBool,
+    /// See [`Relay::on_lost_session`].
+    dismissal: AtomicBool,
     pub(crate) load: ConnectionLoad,
 }
 
@@ -150,6 +152,7 @@ impl Relay {
             kernel_has_keys: AtomicBool::new(false),
             callbacks,
             forwards_callbacks: AtomicBool::new(false),
+            dismissal: AtomicBool::new(false),
             load: ConnectionLoad::default(),
         }
     }
@@ -229,6 +232,20 @@ impl Relay {
             return None;
         }
         self.client.lock().clone()
+    }
+
+    /// Records a reply of BADSESSION. A draining node then closes the connection. The client has more calls to make, so it
+    /// reconnects at once, and the load balancer chooses again. A new session on this connection would lose its back
+    /// channel with this node, and an idle client would not notice.
+    pub(super) fn on_lost_session(&self, server: &Server) {
+        if !self.is_relayed() && self.load.endpoint.get().is_none() && has_successor(server) {
+            self.dismissal.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether a reply since the last call of this function should end the connection.
+    pub(super) fn take_dismissal(&self) -> bool {
+        self.dismissal.load(Ordering::Relaxed) && self.dismissal.swap(false, Ordering::Relaxed)
     }
 
     /// Finds the home node for a COMPOUND and relays it there if necessary. `operations` is what follows its header.
@@ -314,6 +331,9 @@ impl Relay {
         match reply {
             Some(reply) if !is_refused(&reply) => {
                 server.metrics.relayed.increment(1);
+                if is_bad_session(&reply) {
+                    self.on_lost_session(server);
+                }
                 if is_vouched && is_denied(&reply) {
                     tracing::warn!(
                         node = node.0,
@@ -510,7 +530,6 @@ fn header(xid: u32, procedure: u32) -> CallHeader {
 
 /// Opens a link with mutual TLS. A node of a release without this gets no calls from TLS clients.
 async fn start_tls(links: &Links, node: NodeId, mut tcp: TcpStream) -> io::Result<Connection> {
-    tcp.set_nodelay(true)?;
     let mut writer = Writer::with_capacity(64);
     header(0, ENCRYPT).encode(&mut writer);
     accepted(round_trip(&mut tcp, &writer.finish()).await?).ok_or(io::ErrorKind::Unsupported)?;
@@ -526,6 +545,10 @@ fn accepted(reply: Bytes) -> Option<Reader> {
 /// Whether a record's credential flavour (RFC 5531 §9) says that a node has authenticated the user.
 fn is_vouched(record: &Bytes) -> bool {
     record.get(24..28) == Some(&AuthFlavor::VOUCHED.0.to_be_bytes())
+}
+
+fn is_bad_session(reply: &Bytes) -> bool {
+    accepted(reply.clone()).is_some_and(|mut results| results.u32().ok() == Some(Status::BadSession.number()))
 }
 
 fn is_denied(reply: &Bytes) -> bool {

@@ -127,6 +127,11 @@ fn successor(server: &Server, state: &State, choice: u64) -> Option<Route> {
     server.is_draining().then(|| other_node(state, server.home().node, choice))?
 }
 
+/// Whether this node is draining, and another is serving.
+pub(super) fn has_successor(server: &Server) -> bool {
+    server.plane.read(|state| successor(server, state, 0).is_some())
+}
+
 /// Picks a serving node other than `me`, if possible one that takes clients.
 ///
 /// A node whose drain is not announced yet refuses the call, so `choice` must differ in the next attempt.
