@@ -15,5 +15,6 @@ pub mod nfs3;
 pub mod nfs4;
 mod read_only_call;
 mod read_window;
+mod readahead_gate;
 mod resolve;
 mod rpc;

@@ -36,6 +36,7 @@ use super::{
     latency::Latency,
     read_only_call::{CallKey, ReadOnlyCall},
     read_window::{ReadWindow, SMALL_READ},
+    readahead_gate::ReadAheadGate,
 };
 #[doc(hidden)]
 pub use crate::compat::metered::*;
@@ -51,6 +52,7 @@ pub struct MeteredSource {
     redirect: OnceLock<Redirect>,
     budget: Mutex<Budget>,
     shared: SharedCalls<CallKey>,
+    gate: ReadAheadGate,
     window: ReadWindow,
     latency: Mutex<Latency>,
     has_no_quotas: AtomicBool,
@@ -147,6 +149,7 @@ impl MeteredSource {
             redirect: OnceLock::new(),
             budget: Mutex::new(budget),
             shared: SharedCalls::default(),
+            gate: ReadAheadGate::new(),
             window: ReadWindow::new(),
             latency: Mutex::new(Latency::new(Instant::now())),
             has_no_quotas: AtomicBool::new(false),
@@ -312,15 +315,21 @@ impl MeteredSource {
     async fn metered_read(
         &self,
         by: &RequestContext,
-        (file, count): (&ObjectId, u32),
+        (file, offset, count): (&ObjectId, u64, u32),
         read: impl Future<Output = Result<DataRead>>,
     ) -> Result<DataRead> {
         let estimate = reads(count.into());
+        let ticket = self.gate.pass(&self.window, (file, offset, count.into()), by.purpose).await;
         let share = self.window.admit(file, count.into(), by.purpose).await?;
         self.admit(by, estimate).await?;
         let length = |read: &DataRead| read.data.bytes.len() as u64;
         let read = share.run(self.timed(read, |_| false), length).await;
-        self.settle(estimate, reads(read.as_ref().map_or(0, length)));
+        let delivered = read.as_ref().map_or(0, length);
+        if let Some(ticket) = ticket {
+            let round_trip = self.latency.lock().base();
+            ticket.complete(delivered, round_trip);
+        }
+        self.settle(estimate, reads(delivered));
         read
     }
 
@@ -508,12 +517,14 @@ impl RemoteSource for MeteredSource {
 
     async fn read(&self, by: &RequestContext, file: &ObjectId, offset: u64, count: u32) -> Result<DataRead> {
         let read = async { self.inner()?.read(by, file, offset, count).await };
-        self.share(by, ReadOnlyCall::Read { file: *file, offset, count }, || self.metered_read(by, (file, count), read))
-            .await
+        self.share(by, ReadOnlyCall::Read { file: *file, offset, count }, || {
+            self.metered_read(by, (file, offset, count), read)
+        })
+        .await
     }
 
     async fn fetch(&self, by: &RequestContext, file: &ObjectId, offset: u64, count: u32) -> Result<DataRead> {
-        self.metered_read(by, (file, count), async { self.inner()?.fetch(by, file, offset, count).await }).await
+        self.metered_read(by, (file, offset, count), async { self.inner()?.fetch(by, file, offset, count).await }).await
     }
 
     async fn keep_open(&self, by: &RequestContext, file: &ObjectId) -> Result<Option<Box<dyn OpenPin>>> {

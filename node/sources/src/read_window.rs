@@ -18,7 +18,7 @@ use tokio::{
 
 const MIB: u64 = 1 << 20;
 /// Two chunks, so that the source has the next request while it sends one.
-const WINDOW_MIN: u64 = 2 * MIB;
+pub(crate) const WINDOW_MIN: u64 = 2 * MIB;
 const WINDOW_INITIAL: u64 = 4 * MIB;
 const WINDOW_MAX: u64 = 256 * MIB;
 /// The factor by which the window grows at most in one round trip.
@@ -65,14 +65,19 @@ impl Load {
 
 /// Lets its callers pass in arrival order.
 #[derive(Debug, Default)]
-struct Queue {
+pub(crate) struct Queue {
     /// Held by the first caller. Tokio's mutex is fair.
     head: tokio::sync::Mutex<()>,
     released: Notify,
 }
 
 impl Queue {
-    async fn pass(&self, mut try_pass: impl FnMut() -> bool) {
+    /// Lets the first caller try again.
+    pub(crate) fn wake(&self) {
+        self.released.notify_one();
+    }
+
+    pub(crate) async fn pass(&self, mut try_pass: impl FnMut() -> bool) {
         let _head = self.head.lock().await;
         while !try_pass() {
             self.released.notified().await;
@@ -125,6 +130,11 @@ impl Controller {
         load.at(Stage::BehindAllFiles) + load.in_flight() < self.window
     }
 
+    /// Read-ahead is refused for the delayed file, and while the source is saturated and a whole window is queued.
+    fn refuses_ahead(&self, file: &ObjectId) -> bool {
+        self.delayed == Some(*file) || self.counted().queued() >= self.window && self.is_growing() == Some(false)
+    }
+
     /// Moves a READ from one stage to another. `None` is before its arrival, or after its end.
     fn advance(&mut self, file: Option<&ObjectId>, bytes: u64, from: Option<Stage>, to: Option<Stage>) {
         let apply = |load: &mut Load| {
@@ -136,7 +146,7 @@ impl Controller {
         let file = self.files.entry(*id).or_default();
         apply(&mut file.load);
         if to.is_none() {
-            file.queue.released.notify_one();
+            file.queue.wake();
             if file.load.total() == 0 {
                 self.files.remove(id);
                 self.delayed.take_if(|delayed| delayed == id);
@@ -204,8 +214,16 @@ impl ReadWindow {
         Self { controller: Mutex::new(Controller::new()), queue: Queue::default() }
     }
 
-    /// Waits for room. Read-ahead is refused for the delayed file, and while the source is saturated and a whole window
-    /// of READs is queued.
+    pub(crate) fn refuses_ahead(&self, file: &ObjectId) -> bool {
+        self.controller.lock().refuses_ahead(file)
+    }
+
+    /// The bytes that are queued or in flight, and count against the window.
+    pub(crate) fn outstanding_bytes(&self) -> u64 {
+        self.controller.lock().counted().total()
+    }
+
+    /// Waits for room. Read-ahead may be refused.
     pub(crate) async fn admit<'a>(
         &'a self,
         file: &'a ObjectId,
@@ -217,9 +235,7 @@ impl ReadWindow {
             if bytes <= SMALL_READ {
                 return Ok(self.share(&mut controller, Some(file), bytes, Stage::InFlight));
             }
-            let is_saturated =
-                || controller.counted().queued() >= controller.window && controller.is_growing() == Some(false);
-            if purpose == Purpose::Ahead && (controller.delayed == Some(*file) || is_saturated()) {
+            if purpose == Purpose::Ahead && controller.refuses_ahead(file) {
                 return Err(SourceError::Unavailable);
             }
             let queue = controller.files.entry(*file).or_default().queue.clone();
@@ -290,11 +306,11 @@ impl Share<'_> {
                 break request.await;
             }
             window.controller.lock().record_late(file);
-            window.queue.released.notify_one();
+            window.queue.wake();
         };
         if let Some(bytes) = reply.as_ref().ok().map(delivered).filter(|bytes| *bytes > 0) {
             window.controller.lock().sample(file, bytes, sent.elapsed(), load);
-            window.queue.released.notify_one();
+            window.queue.wake();
         }
         reply
     }
@@ -303,7 +319,7 @@ impl Share<'_> {
 impl Drop for Share<'_> {
     fn drop(&mut self) {
         self.window.controller.lock().advance(self.file, self.bytes, Some(self.stage), None);
-        self.window.queue.released.notify_one();
+        self.window.queue.wake();
     }
 }
 
