@@ -15,6 +15,8 @@ use crate::cluster::layout::{Layout, Place, place_of};
 /// The time between two searches for chunks that need a copy. They also take at most `1 / SCAN_SHARE` of a core.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 const SCAN_SHARE: u32 = 100;
+/// Limits the pause after a search that was slow because the machine stalled.
+const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(120);
 /// Copies follow a new ring after this long, so that a restart moves nothing.
 const RING_SETTLING: Duration = Duration::from_secs(60);
 /// They follow after this long even if the ring keeps changing.
@@ -23,23 +25,33 @@ const RING_SETTLING_MAX: Duration = Duration::from_secs(300);
 /// Decides when second copies follow a changed ring.
 #[derive(Default)]
 pub(super) struct Settling {
-    /// The layout that the copies follow, and the epoch of the latest ring.
-    basis: Option<(Layout, RingEpoch)>,
+    /// The layout that the copies follow, and then each later one that has introduced a node.
+    layouts: Vec<Layout>,
+    latest: Option<RingEpoch>,
     /// The times of the first and the latest change that the copies have not followed.
     changes: Option<(Instant, Instant)>,
 }
 
 impl Settling {
-    /// Records the current layout. If the copies should follow it now, returns the one that they have followed so far.
-    pub(super) fn observe(&mut self, layout: &Layout, now: Instant) -> Option<Layout> {
-        let epoch = layout.ring.epoch();
-        let (basis, latest) = self.basis.get_or_insert_with(|| (layout.clone(), epoch));
-        if std::mem::replace(latest, epoch) != epoch {
-            self.changes = Some((self.changes.map_or(now, |(first, _)| first), now));
+    /// Records the current layout. If the copies should follow it now, returns the one that they have followed so far, and
+    /// those with a node that has come and gone since, which may have taken copies.
+    pub(super) fn observe(&mut self, layout: &Layout, now: Instant) -> Option<Vec<Layout>> {
+        let latest = self.latest.replace(layout.ring.epoch());
+        if latest != self.latest {
+            self.changes = latest.map(|_| (self.changes.map_or(now, |(first, _)| first), now));
+            let is_new = |node| !self.layouts.iter().any(|it| it.ring.contains(node));
+            if latest.is_none() || layout.ring.members().iter().any(|(node, _)| is_new(*node)) {
+                self.layouts.push(layout.clone());
+            }
         }
-        self.changes
-            .take_if(|(first, latest)| now >= (*latest + RING_SETTLING).min(*first + RING_SETTLING_MAX))
-            .map(|_| std::mem::replace(basis, layout.clone()))
+        self.changes.take_if(|(first, latest)| now >= (*latest + RING_SETTLING).min(*first + RING_SETTLING_MAX))?;
+        let mut earlier = std::mem::replace(&mut self.layouts, vec![layout.clone()]);
+        let basis = earlier[0].ring.clone();
+        let is_transient = |node| !basis.contains(node) && !layout.ring.contains(node);
+        earlier.retain(|it| {
+            it.ring.epoch() == basis.epoch() || it.ring.members().iter().any(|(node, _)| is_transient(*node))
+        });
+        Some(earlier)
     }
 }
 
@@ -48,15 +60,18 @@ impl Transfers {
     pub async fn keep_copies(&self) {
         // The era in which the pinned chunks last became due.
         let mut era = self.cache.era();
-        let (mut settling, mut pause) = (Settling::default(), SCAN_INTERVAL);
+        let (mut settling, mut next_pass) = (Settling::default(), Instant::now());
         loop {
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(SCAN_INTERVAL).await;
             let Some(layout) = self.layout_for_copies() else { continue };
             self.follow_ring(&layout, &mut settling).await;
             if std::mem::replace(&mut era, self.cache.era()) != era {
                 self.mark_due(|chunk| chunk.is_pinned, |_| true).await;
             }
-            pause = SCAN_INTERVAL.max(self.offer_copies(layout, &mut settling).await * SCAN_SHARE);
+            if Instant::now() >= next_pass {
+                let busy = self.offer_copies(layout, &mut settling).await;
+                next_pass = Instant::now() + SCAN_INTERVAL_MAX.min(busy * SCAN_SHARE);
+            }
         }
     }
 
@@ -68,8 +83,12 @@ impl Transfers {
     /// Returns whether `layout` has just settled. If so, the chunks that it gives another partner become due.
     async fn follow_ring(&self, layout: &Layout, settling: &mut Settling) -> bool {
         let Some(earlier) = settling.observe(layout, Instant::now()) else { return false };
-        self.promote_orphans(layout, &earlier).await;
-        self.mark_due(|_| true, |place| self.partner(&earlier, place) != self.partner(layout, place)).await;
+        self.promote_orphans(layout, &earlier[0]).await;
+        let has_moved = |place| {
+            let partner = self.partner(layout, place);
+            earlier.iter().any(|earlier| self.partner(earlier, place) != partner)
+        };
+        self.mark_due(|_| true, has_moved).await;
         true
     }
 
@@ -110,9 +129,8 @@ impl Transfers {
         let (mut outbox, mut busy) = (Outbox::default(), Duration::ZERO);
         let mut batches = self.cache.scan(|chunk| !chunk.is_offered && chunk.copy_claim().is_some());
         loop {
-            let began = Instant::now();
+            let mut began = Instant::now();
             let Some(batch) = batches.next() else { break };
-            busy += began.elapsed();
             for chunk in batch {
                 let place = place_of(chunk.key.file, chunk.key.index);
                 let partner = self.partner(&layout, place);
@@ -123,14 +141,17 @@ impl Transfers {
                 let claim = if is_owner { chunk.copy_claim() } else { Some(chunk.claim()) };
                 let Some((to, claim)) = partner.filter(|to| !outbox.failed.contains(to)).zip(claim) else { continue };
                 if outbox.add(to, Offered::new(&chunk, claim)) {
+                    busy += began.elapsed();
                     self.record_offered(&layout, &self.send_paced(&mut outbox, to).await);
                     // A pass over a large store can take hours. If each ring restarted it, it might never reach the end.
                     let Some(current) = self.layout_for_copies() else { return busy };
                     if self.follow_ring(&current, settling).await {
                         (layout, outbox) = (current, Outbox::default());
                     }
+                    began = Instant::now();
                 }
             }
+            busy += began.elapsed();
             tokio::task::consume_budget().await;
         }
         self.record_offered(&layout, &self.send(&mut outbox).await);

@@ -71,7 +71,7 @@ fn copies_follow_a_ring_that_has_settled_or_that_never_settles() {
         let mut settling = Settling::default();
         let observe = |at| {
             let earlier = settling.observe(&Layout::of_nodes(epoch_at(at), &[1]), start + Duration::from_secs(at))?;
-            Some((at, earlier.ring.epoch().0))
+            Some((at, earlier[0].ring.epoch().0))
         };
         (0..700).filter_map(observe).collect::<Vec<_>>()
     };
@@ -209,6 +209,48 @@ async fn copies_follow_a_new_ring_during_a_long_pass_which_then_completes() {
         assert_eq!(due(), 0);
         assert!(is_copy(moved), "the new stripe owner was not offered its chunk");
     });
+}
+
+/// Peers that accept every offer at once, and record who got it.
+#[derive(Default)]
+struct Recorder(parking_lot::Mutex<Vec<u64>>);
+
+#[async_trait]
+impl Control for Recorder {
+    async fn call(&self, to: NodeId, topic: Topic, body: Bytes, limit: Duration) -> Result<Bytes, CallError> {
+        self.0.lock().extend((topic == Offer::TOPIC).then_some(to.0));
+        Receivers { delay: Duration::ZERO, taken_bytes: 0 }.call(to, topic, body, limit).await
+    }
+}
+
+#[tokio::test]
+async fn copy_is_replaced_however_briefly_its_node_has_stayed() {
+    const RINGS: [[u64; 3]; 2] = [[1, 2, 3], [1, 2, 4]];
+    let (_directory, peers, transfers) = node();
+    let (cache, placement) = (&transfers.cache, Placement { durable: true, ..Placement::default() });
+    let layouts = RINGS.map(|nodes| Layout::of_nodes(1, &nodes));
+    let holders = |place| layouts.each_ref().map(|it| (it.owner(place).0, it.copy_holder(place).unwrap().0));
+    let file = (1..).find(|file| holders(place_of(*file, 0)) == [(1, 2), (1, 4)]).unwrap();
+    let key = ChunkKey { file, version: 1, index: 0 };
+    cache.receive(key, Bytes::from_static(b"data"), placement, Claim::Reused { idle: 0 }).await;
+    cache.flush().await.unwrap();
+    cache.set_offered(&key, true);
+    for (stay, expected) in [(100, [4, 4, 2].as_slice()), (20, &[4, 2])] {
+        virtual_time::test(|| async {
+            let recorder = Arc::new(Recorder::default());
+            let sender = Transfers::new(cache.clone(), peers.clone(), Coherence::new(NodeId(1), 1, recorder.clone()));
+            let (views, leases) = (watch::Sender::new(view(1, RINGS[0])), watch::Sender::new(None));
+            tokio::spawn(sender.coherence.clone().run(views.subscribe(), leases.subscribe()));
+            tokio::spawn(async move { sender.keep_copies().await });
+            tokio::time::sleep(Duration::from_secs(5)).await;
+            views.send_replace(view(2, RINGS[1]));
+            cache.set_offered(&key, false);
+            tokio::time::sleep(Duration::from_secs(stay)).await;
+            views.send_replace(view(3, RINGS[0]));
+            tokio::time::sleep(Duration::from_secs(70)).await;
+            assert_eq!(*recorder.0.lock(), expected, "after a stay of {stay} s");
+        });
+    }
 }
 
 fn view(epoch: u64, nodes: [u64; 3]) -> Option<Arc<View>> {
