@@ -91,13 +91,13 @@ mod tests {
     fn node_table_stays_bounded_under_churn() {
         let (mut state, group) = (State::default(), GroupView::default());
         // Every eleven minutes, 330 short-lived nodes join.
-        for _ in 0..20 {
+        for round in 1..=20 {
             for _ in 0..330 {
                 join(&mut state, true);
             }
             advance(&mut state, 660_000);
             remove_all(&mut state, &group);
-            assert!((330..=EARLY_REMOVAL_NODES).contains(&state.nodes.iter().count()));
+            assert_eq!(state.nodes.iter().count(), 330, "only the newest are left in round {round}");
         }
     }
 
