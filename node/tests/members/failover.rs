@@ -7,7 +7,12 @@ use forebay_proto::{
     nfs3::{GetAttr, Mkdir, MkdirArgs, Remove, Rename, RenameArgs, Sattr, Status as Status3},
     nfs4::{
         LockType, Op, OpReply, Stateid, Status, open,
-        ops::{create::CreateType, sequence::SequenceArgs},
+        ops::{
+            bind_conn_to_session::{BindConnArgs, ChannelFromClient},
+            create::CreateType,
+            sequence::SequenceArgs,
+        },
+        sequence_status::CB_PATH_DOWN_SESSION,
     },
 };
 use futures_util::{FutureExt, future::join_all};
@@ -219,6 +224,37 @@ async fn draining_node_makes_clients_reconnect_that_need_a_new_session() {
         assert_eq!(call(2, session).await, (Status::BadSession, true), "a session of node {home}");
     }
     assert_eq!(call(0, live.id).await, (Status::Ok, true));
+}
+
+/// A load balancer resets only the client's side, so the relaying node keeps the link that has the back channel.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn client_that_reconnects_is_asked_to_replace_a_relayed_back_channel() {
+    let farm = three_nodes(&["--rebalance=off".into()]);
+    let connect = async |node| Connection::connect(farm.nfs(node), credential(0)).await.unwrap();
+    for (first, later, expected) in [(1, 0, CB_PATH_DOWN_SESSION), (1, 2, CB_PATH_DOWN_SESSION), (0, 1, 0)] {
+        let case = format!("from node {first} to {later}");
+        let client = Session::open(&SessionOptions { is_called: true, ..options(&farm, 0, &case) }).await.unwrap();
+        let (session, mut sequence) = (client.id, 0);
+        let bind = async |connection: &Connection| {
+            let args = BindConnArgs { session, direction: ChannelFromClient::BackOrBoth, use_rdma: false };
+            assert_eq!(connection.compound(2, &[Op::BindConnToSession(args)]).await.unwrap().0, Status::Ok);
+        };
+        let mut flags = async |connection: &Connection| {
+            sequence += 1;
+            let args = SequenceArgs { session, sequence, slot: 60, highest_slot: 63, cache_this: false };
+            match &connection.compound(2, &[Op::Sequence(args)]).await.unwrap().1[..] {
+                [OpReply::Sequence(Ok(reply))] => reply.status_flags,
+                other => panic!("{case}: {other:?}"),
+            }
+        };
+        let first = connect(first).await;
+        bind(&first).await;
+        assert_eq!(flags(&first).await, 0, "{case}");
+        let later = connect(later).await;
+        assert_eq!(flags(&later).await, expected, "{case}");
+        bind(&later).await;
+        assert_eq!((flags(&later).await, flags(&first).await), (0, 0), "{case}");
+    }
 }
 
 /// Makes nodes 0 and 1 drain, and returns the calls that keep them from finishing. `has_begun` is a line of the log.

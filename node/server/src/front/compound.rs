@@ -528,7 +528,8 @@ impl Execution<'_> {
             Ok(SequenceStart::Replay(reply)) => Err(with_xid(&reply, &self.reply.writer)),
             Ok(SequenceStart::New(mut reply, slot)) => {
                 let now = self.cx.server.at(self.cx.began);
-                if self.cx.callbacks.is_some() {
+                if let Some(connection) = self.cx.callbacks {
+                    slot.session.back.observe(connection);
                     reply.status_flags = slot.session.status_flags(now);
                 }
                 self.relay.set_client(&slot.session.client);

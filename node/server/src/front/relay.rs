@@ -129,8 +129,6 @@ pub struct Relay {
     has_compound: AtomicBool,
     kernel_has_keys: AtomicBool,
     callbacks: Arc<Callbacks>,
-    /// See [`PASS_CALLBACKS`].
-    forwards_callbacks: AtomicBool,
     /// See [`Relay::on_lost_session`].
     dismissal: AtomicBool,
     pub(crate) load: ConnectionLoad,
@@ -151,7 +149,6 @@ impl Relay {
             has_compound: AtomicBool::new(false),
             kernel_has_keys: AtomicBool::new(false),
             callbacks,
-            forwards_callbacks: AtomicBool::new(false),
             dismissal: AtomicBool::new(false),
             load: ConnectionLoad::default(),
         }
@@ -159,7 +156,7 @@ impl Relay {
 
     /// The connection's callback channel, if it reaches the client.
     pub fn callbacks(&self) -> Option<&Arc<Callbacks>> {
-        (!self.is_relayed() || self.forwards_callbacks.load(Ordering::Relaxed)).then_some(&self.callbacks)
+        (!self.is_relayed() || self.callbacks.is_relayed()).then_some(&self.callbacks)
     }
 
     fn origin(&self) -> Client {
@@ -421,7 +418,7 @@ impl Relay {
                 }
             }
             (VERSION, PASS_CALLBACKS) if self.is_relayed() => {
-                self.forwards_callbacks.store(true, Ordering::Relaxed);
+                self.callbacks.set_relayed();
                 respond(ReplyHeader::Accepted(AcceptStatus::Success), &[])
             }
             _ => respond(ReplyHeader::Accepted(AcceptStatus::ProcedureUnavailable), &[]),

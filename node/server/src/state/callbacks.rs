@@ -11,7 +11,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU32, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -46,13 +46,25 @@ pub struct Callbacks {
     outgoing: mpsc::Sender<Encoded>,
     waiting: Mutex<HashMap<u32, oneshot::Sender<Bytes>>>,
     next_xid: AtomicU32,
+    opened: Instant,
+    is_relayed: AtomicBool,
 }
 
 impl Callbacks {
     /// Creates the channel. The connection must send the records that come out of the receiver.
     pub fn new() -> (Arc<Self>, mpsc::Receiver<Encoded>) {
         let (outgoing, queued) = mpsc::channel(QUEUE_MAX);
-        (Arc::new(Self { outgoing, waiting: Mutex::default(), next_xid: AtomicU32::new(1) }), queued)
+        let (waiting, is_relayed) = Default::default();
+        (Arc::new(Self { outgoing, waiting, next_xid: AtomicU32::new(1), opened: Instant::now(), is_relayed }), queued)
+    }
+
+    /// Records that the connection is a relay link, whose other node passes callbacks on to the client.
+    pub(crate) fn set_relayed(&self) {
+        self.is_relayed.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_relayed(&self) -> bool {
+        self.is_relayed.load(Ordering::Relaxed)
     }
 
     /// Whether the connection is still open.
@@ -109,8 +121,10 @@ pub struct BackChannel {
     path: watch::Sender<Option<(Arc<Callbacks>, u32)>>,
     /// The client offered its back channel to a relaying node that passes no callbacks.
     is_unreachable: AtomicBool,
-    /// A callback has been unanswered for a while, so the connection may be dead.
+    /// A callback has been unanswered for a while, or the client has reconnected, so the connection may be dead.
     is_unresponsive: AtomicBool,
+    /// When a relay link was bound, until the client uses a later connection.
+    relayed_since: Mutex<Option<Instant>>,
     /// The `csa_sequenceid` of the last callback that the client accepted.
     sequence: tokio::sync::Mutex<u32>,
 }
@@ -131,9 +145,18 @@ enum SequenceOutcome {
 impl BackChannel {
     /// Binds the back channel to a connection, with this minor version.
     pub fn bind(&self, to: &Arc<Callbacks>, minor_version: u32) {
+        *self.relayed_since.lock() = to.is_relayed().then(Instant::now);
         self.is_unreachable.store(false, Ordering::Relaxed);
         self.is_unresponsive.store(false, Ordering::Relaxed);
         self.path.send_replace(Some((to.clone(), minor_version)));
+    }
+
+    /// Records a call on a connection. A load balancer resets only the client's side of a connection to a draining node,
+    /// whose relay link stays open. A later connection is the only sign of that.
+    pub(crate) fn observe(&self, connection: &Callbacks) {
+        if self.relayed_since.lock().take_if(|bound| connection.opened > *bound).is_some() {
+            self.is_unresponsive.store(true, Ordering::Relaxed);
+        }
     }
 
     /// Records that the client offered a connection on which this node cannot send callbacks.
