@@ -8,7 +8,7 @@ use std::{
     net::{Ipv4Addr, SocketAddr},
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU32, Ordering},
+        atomic::{AtomicU32, Ordering},
     },
     time::Duration,
 };
@@ -29,7 +29,8 @@ use tokio::{
 use super::{callbacks::Callbacks, encryption::name};
 use crate::record::{ConnectionEvent, Recorder};
 
-/// Initial reconnect delay (`XS_TCP_INIT_REEST_TO`), counted from the start of an attempt that received no reply.
+/// Initial reconnect delay (`XS_TCP_INIT_REEST_TO`), counted from the start of an attempt that failed. There is none
+/// after an established connection is closed or reset, even if it carried no reply.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(3);
 
 /// A client's connection settings.
@@ -76,7 +77,6 @@ pub(crate) struct Transport {
     recorder: Arc<Recorder>,
     credential: Credential,
     state: Mutex<ConnectionState>,
-    got_reply: AtomicBool,
     xid: AtomicU32,
     /// The callback state, shared by successive connections.
     pub callbacks: Arc<Callbacks>,
@@ -87,8 +87,7 @@ impl Transport {
         let machine_name = Opaque::new("light").expect("five bytes");
         let user = AuthSys { stamp: 0, machine_name, uid: options.user, gid: options.user, groups: List::default() };
         let credential = Credential::Sys(user);
-        let (got_reply, xid) = (AtomicBool::new(false), AtomicU32::new(1));
-        Self { options, client, recorder, credential, state: Mutex::default(), got_reply, xid, callbacks }
+        Self { options, client, recorder, credential, state: Mutex::default(), xid: AtomicU32::new(1), callbacks }
     }
 
     pub fn credential(&self) -> &Credential {
@@ -105,8 +104,6 @@ impl Transport {
         loop {
             let (generation, connection) = self.connected().await;
             if let Ok(Ok(reply)) = timeout(self.options.timeout, connection.raw(record.clone())).await {
-                // A reply resets the reconnect backoff.
-                self.got_reply.store(true, Ordering::Relaxed);
                 return (reply, was_resent);
             }
             was_resent = true;
@@ -124,9 +121,6 @@ impl Transport {
             if let Some(connection) = &state.connection {
                 return (state.generation, connection.clone());
             }
-            if self.got_reply.swap(false, Ordering::Relaxed) {
-                state.backoff = Duration::ZERO;
-            }
             if let Some(last) = state.last_attempt {
                 sleep_until(last + state.backoff).await;
             }
@@ -135,6 +129,7 @@ impl Transport {
             let connecting = self.options.connect(self.options.server, self.credential.clone());
             if let Ok(Ok(connection)) = timeout(self.options.timeout, connecting).await {
                 state.generation += 1;
+                state.backoff = Duration::ZERO;
                 let connection = Arc::new(connection);
                 tokio::spawn(self.callbacks.clone().listen(connection.calls(), Arc::downgrade(&connection)));
                 state.connection = Some(connection);

@@ -154,7 +154,10 @@ fn delegation_recall_reaches_idle_client_after_its_migration() -> Result<()> {
     let mut reader = boot("reader", balancer.address.port())?;
     reader.wait_for("MARK read")?;
     ensure!(server.counter(0, "forebay_delegations{kind=\"read\"}")? == 1, "the reader has no delegation");
-    balancer.set_servers(&[server.nfs_address_of(1)]);
+    // Draining nodes close connections without a reply. If Linux backed off after that, it would miss the recall.
+    let redirecting = net.link_to(server.nfs_address_of(0))?;
+    redirecting.set_servers(&[]);
+    balancer.set_servers(&[&[redirecting.address; 16][..], &[server.nfs_address_of(1)]].concat());
     server.terminate()?;
     writer.signal("drained")?;
     writer.wait_for("MARK changed")?;
@@ -163,6 +166,7 @@ fn delegation_recall_reaches_idle_client_after_its_migration() -> Result<()> {
     check_outcome("the reader", reader.wait()?)?;
     check_outcome("the writer", writer.wait()?)?;
     ensure!(recalled == 1, "the reader's new node has recalled {recalled} delegations");
+    ensure!(balancer.accepted() > 16, "the reader has connected {} times", balancer.accepted());
     Ok(())
 }
 
