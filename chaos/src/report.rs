@@ -66,6 +66,18 @@ pub struct SlowOperation {
     pub story: String,
 }
 
+impl SlowOperation {
+    pub fn new(record: &Record, op: &Operation) -> Self {
+        let during = op.start_us.saturating_sub(10_000)..=op.start_us + op.latency_us;
+        let client_events =
+            record.connection_events.iter().filter(|(at, client, _)| *client == op.client && during.contains(at));
+        let events: Vec<String> =
+            client_events.map(|(at, _, event)| format!("{event:?} at {:.1}", *at as f64 / 1e6)).collect();
+        let (from, took) = (op.start_us as f64 / 1e6, op.latency_us as f64 / 1e6);
+        Self { client: op.client, kind: op.kind, from, took, story: events.join(", ") }
+    }
+}
+
 /// Number of slowest operations reported, at most one per client.
 const MAX_SLOW_OPERATIONS: usize = 8;
 
@@ -224,13 +236,7 @@ fn slowest_operations(record: &Record) -> Vec<SlowOperation> {
         if longest.iter().any(|slow| slow.client == op.client) {
             continue;
         }
-        let during = op.start_us.saturating_sub(10_000)..=op.start_us + op.latency_us;
-        let client_events =
-            record.connection_events.iter().filter(|(at, client, _)| *client == op.client && during.contains(at));
-        let events: Vec<String> =
-            client_events.map(|(at, _, event)| format!("{event:?} at {:.1}", *at as f64 / 1e6)).collect();
-        let (from, took) = (op.start_us as f64 / 1e6, op.latency_us as f64 / 1e6);
-        longest.push(SlowOperation { client: op.client, kind: op.kind, from, took, story: events.join(", ") });
+        longest.push(SlowOperation::new(record, op));
     }
     longest
 }

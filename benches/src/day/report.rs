@@ -8,7 +8,7 @@ use forebay_chaos::{
     lab::cluster::{RAM_BYTES, STORE_BYTES},
     plan::Plan,
     record::Record,
-    report::{Report, TimelineSample},
+    report::{Report, SlowOperation, TimelineSample},
     timeline::{self, Line, Panel},
 };
 
@@ -126,8 +126,9 @@ impl Run {
                 |event: &usize| faults[*event].until_us.is_none_or(|until| op.start_us <= until + AFTERMATH_US);
             let longest = &mut longest[latest.filter(is_near).unwrap_or(faults.len())];
             if op.latency_us > longest.0 {
-                let call = format!("client {}, {:?} at {:.1} s", op.client, op.kind, op.start_us as f64 / 1e6);
-                *longest = (op.latency_us, call.to_lowercase());
+                let SlowOperation { client, kind, from, story, .. } = SlowOperation::new(&self.record, op);
+                let call = format!("client {client}, {kind:?} at {from:.1} s").to_lowercase();
+                *longest = (op.latency_us, if story.is_empty() { call } else { format!("{call} ({story})") });
             }
         }
         let mut table = Table::new("Events", &["event", "start", "duration", "longest wait", "limit", "call"]);
