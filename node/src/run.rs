@@ -27,7 +27,7 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use self::{listeners::Listeners, tasks::BackgroundTasks};
 use crate::{
     admin::{self, AdminState, access::Access, health::Health},
-    config::{Config, Interop},
+    config::{Config, Interop, Rebalance},
     drain,
     exports::Exports,
     fleet::{Fleet, MonitoredNode},
@@ -62,6 +62,7 @@ pub struct Node {
     /// The state behind the health check.
     pub health: Arc<Health>,
     drain_timeout: Duration,
+    rebalance: Rebalance,
     /// The node will not return with its disk.
     is_leaving: bool,
     /// Ends the handoff of the cache before the drain's deadline.
@@ -216,6 +217,7 @@ async fn start_on(
         tasks,
         admin_port,
         health,
+        rebalance: interop.rebalance,
         is_leaving: false,
         hurry: CancellationToken::new(),
         drain_timeout: config.cluster.as_ref().map_or(Duration::ZERO, |cluster| cluster.drain),
@@ -262,6 +264,9 @@ impl Node {
         self.health.mark_draining();
         if let Some(cluster) = &self.cluster {
             cluster.announce_drain();
+            if tasks::has_balancer(self.rebalance, self.fleet.as_ref()) {
+                self.server.begin_redirects();
+            }
         }
         if let Some(fleet) = &self.fleet {
             fleet.mark_draining();

@@ -48,6 +48,7 @@ use crate::{
         grace::Grace,
         lifecycle::Lifecycle,
         mutations::Mutations,
+        redirect_counts::RedirectCounts,
         released::ReleasedClients,
         sessions::{ChannelLimits, Sessions},
         waiting::Waiter,
@@ -149,6 +150,8 @@ pub struct Server {
     pub endpoints: crate::endpoints::Endpoints,
     /// The node is draining, so new clients are relayed to other nodes.
     is_draining: AtomicBool,
+    /// See [`Server::begin_redirects`].
+    pub(crate) redirects: OnceLock<RedirectCounts>,
     /// Mutations in flight, and the lease that they depend on; see [`Server::may_mutate`].
     pub(crate) mutations: Mutations,
     /// In a cluster: holds mutations back while those of a failed node may still reach the source.
@@ -209,6 +212,7 @@ impl Server {
             grace,
             lifecycle: Mutex::default(),
             is_draining: AtomicBool::new(false),
+            redirects: OnceLock::new(),
             mutations: Mutations::default(),
             fencing: OnceLock::new(),
             opened: ReadMostly::default(),
@@ -352,6 +356,11 @@ impl Server {
     /// Begins a drain: new clients are relayed to other nodes.
     pub fn begin_drain(&self) {
         self.is_draining.store(true, Ordering::Release);
+    }
+
+    /// Sends clients that reconnect to this node back to the load balancer, for the rest of a drain.
+    pub fn begin_redirects(&self) {
+        self.redirects.get_or_init(RedirectCounts::new);
     }
 
     pub fn is_draining(&self) -> bool {

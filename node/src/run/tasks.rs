@@ -19,6 +19,7 @@ use crate::{
     admin::{self, AdminState},
     config::{Config, Interop, Rebalance},
     encryption,
+    fleet::Fleet,
     floating::{self, Floating},
     portmapper,
 };
@@ -90,10 +91,7 @@ impl BackgroundTasks {
             ));
             tasks.spawn_until_stopped(layouts::recall_on_ring_change(server.clone()));
             let rebalance = interop.rebalance;
-            let has_balancer = move || match rebalance {
-                Rebalance::Auto => fleet.as_ref().is_some_and(|fleet| !fleet.status().target.is_empty()),
-                other => other == Rebalance::On,
-            };
+            let has_balancer = move || has_balancer(rebalance, fleet.as_ref());
             tasks.spawn_until_stopped(balance::run_if(server.clone(), has_balancer));
         }
         if let Some(backup) = backup {
@@ -154,5 +152,13 @@ async fn tick(server: Arc<Server>, metrics: PrometheusHandle, stop: Cancellation
             }
         }
         metrics.run_upkeep();
+    }
+}
+
+/// Whether a load balancer chooses the node of a client that reconnects.
+pub(super) fn has_balancer(rebalance: Rebalance, fleet: Option<&Fleet>) -> bool {
+    match rebalance {
+        Rebalance::Auto => fleet.is_some_and(|fleet| !fleet.status().target.is_empty()),
+        other => other == Rebalance::On,
     }
 }

@@ -7,7 +7,7 @@ use forebay_proto::nfs4::{Op, OpReply, Stateid, Status, callback::CallbackOp, op
 
 use crate::{
     common::{
-        holder::{Holder, OnRecall},
+        holder::{Holder, OnRecall, return_op},
         ops, run_retrying, status,
     },
     farm::{Farm, done},
@@ -148,4 +148,35 @@ async fn read_delegations_survive_drain() {
         assert_eq!(replies.last().unwrap().status(), Status::Ok);
         assert_eq!(recalled(&mut again), 1, "file {number}");
     }
+}
+
+/// Returns reach the registry in batches. The client would deny having these delegations, and mutations would wait.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn delegations_that_are_returned_just_before_a_drain_are_not_adopted() {
+    const RETURNED: usize = 3;
+    let farm = three_nodes();
+    let (holder, stateids) = holder(&farm).await;
+    let session = &holder.session;
+    // The call waits for the source until the drain has begun, and its end lets the migration proceed.
+    let mut call = ops::at_then("tree", [ops::setattr(Stateid::ANONYMOUS, &ops::mode(0o777))]);
+    call.extend((0..RETURNED).flat_map(|number| at(number, return_op(stateids[number]))));
+    let sequences = || farm.metric(0, r#"forebay_nfs_operation_seconds_count{operation="SEQUENCE"}"#);
+    let before = sequences();
+    farm.freeze_source(true);
+    let returning = tokio::spawn({
+        let session = session.clone();
+        async move { done(&session, call).await }
+    });
+    farm.wait("the call has begun", || sequences() > before);
+    farm.nodes[0].as_ref().unwrap().signal(libc::SIGTERM);
+    farm.wait("the drain is announced", || farm.log(0).contains("drain announced"));
+    farm.freeze_source(false);
+    returning.await.unwrap();
+    while session.connection.null().await.is_ok() {}
+    let session = Session::resume(&options(&farm, 1, "holder"), session.clientid, session.sequence + 1).await.unwrap();
+    let (mut again, other) = (Holder::with_session(session, OnRecall::Return, None), farm.client(2, "b").await);
+    for number in 0..RETURNED {
+        assert_eq!(run_retrying(&other, || change(number)).await.last().unwrap().status(), Status::Ok);
+    }
+    assert_eq!(recalled(&mut again), 0);
 }

@@ -203,27 +203,36 @@ async fn send_clients_past_draining_nodes(farm: &Farm, has_begun: &str) {
     assert!(held.try_join_next().is_none() && !farm.log(1).contains("drain timed out"), "{}", farm.log(1));
 }
 
-/// The load balancer sends some migrated clients back to the draining node, where their back channel would not last.
+/// The load balancer sends some migrated clients back to the draining node, and resets their connections soon after.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn draining_node_makes_clients_reconnect_that_need_a_new_session() {
-    let farm = three_nodes(&["--rebalance=off".into()]);
-    let mut lost = Vec::new();
-    for home in 0..3 {
-        let session = farm.client(home, &format!("lost {home}")).await;
-        lost.push(session.id);
-        session.close().await.unwrap();
+async fn draining_node_behind_a_balancer_redirects_clients_for_a_limited_number_of_times() {
+    for (rebalance, expected) in [("on", 16), ("off", 0)] {
+        let farm = three_nodes(&[format!("--rebalance={rebalance}")]);
+        let (migrated, live) = (farm.client(0, "migrated").await, farm.client(2, "live").await);
+        let _held = hold_two_drains(&farm, "drain announced").await;
+        while migrated.connection.null().await.is_ok() {}
+        let redirects = async |node, session| {
+            for count in 0..100 {
+                let connection = Connection::connect(farm.nfs(node), credential(0)).await.unwrap();
+                let args = SequenceArgs { session, sequence: 1, slot: 60, highest_slot: 63, cache_this: false };
+                match connection.compound(2, &[Op::Sequence(args)]).await {
+                    Ok((status, _)) => return (count, status),
+                    Err(CallError::Io(_)) => {}
+                    Err(error) => panic!("{error}"),
+                }
+            }
+            panic!("a direct mount is never served");
+        };
+        assert_eq!(redirects(2, migrated.id).await, (0, Status::BadSession));
+        assert_eq!(redirects(0, migrated.id).await, (expected, Status::BadSession));
+        assert_eq!(redirects(1, live.id).await, (expected, Status::Ok));
+        let resumed = Session::resume(&options(&farm, 0, "migrated"), migrated.clientid, migrated.sequence + 1).await;
+        assert_eq!(resumed.is_ok(), expected == 0);
+        farm.client(0, "a mount is not redirected").await;
+        let bind = BindConnArgs { session: live.id, direction: ChannelFromClient::BackOrBoth, use_rdma: false };
+        let connection = Connection::connect(farm.nfs(0), credential(0)).await.unwrap();
+        assert_eq!(connection.compound(2, &[Op::BindConnToSession(bind)]).await.unwrap().0, Status::Ok);
     }
-    let (live, _held) = (farm.client(2, "live").await, hold_two_drains(&farm, "drain announced").await);
-    let call = async |node, session| {
-        let connection = Connection::connect(farm.nfs(node), options(&farm, node, "").credential).await.unwrap();
-        let args = SequenceArgs { session, sequence: 1, slot: 60, highest_slot: 63, cache_this: false };
-        (connection.compound(2, &[Op::Sequence(args)]).await.unwrap().0, connection.null().await.is_ok())
-    };
-    for (home, session) in lost.into_iter().enumerate() {
-        assert_eq!(call(0, session).await, (Status::BadSession, false), "a session of node {home}");
-        assert_eq!(call(2, session).await, (Status::BadSession, true), "a session of node {home}");
-    }
-    assert_eq!(call(0, live.id).await, (Status::Ok, true));
 }
 
 /// A load balancer resets only the client's side, so the relaying node keeps the link that has the back channel.

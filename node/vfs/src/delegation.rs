@@ -174,6 +174,11 @@ pub trait DelegationRegistry: fmt::Debug + Send + Sync {
     /// Unregisters a delegation.
     fn returned(&self, returned: DelegationReturn);
 
+    /// Whether [`Self::claim`] at another node could still find a delegation that the client has returned here.
+    fn has_pending_returns(&self, _client: u64) -> bool {
+        false
+    }
+
     /// Collects the delegations of an adopted client. Later recalls come to this node.
     async fn claim(&self, client: u64) -> ClaimedDelegations;
 

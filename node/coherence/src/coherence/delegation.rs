@@ -21,6 +21,7 @@ mod handover;
 mod hint;
 mod messages;
 mod protocol;
+mod returns;
 mod table;
 
 use std::{
@@ -32,7 +33,7 @@ use std::{
 };
 
 use forebay_meta::state::{FileKey, NodeId};
-use forebay_vfs::delegation::{DelegationHost, DelegationReturn};
+use forebay_vfs::delegation::DelegationHost;
 use parking_lot::Mutex;
 
 pub(crate) use self::handover::RingTransition;
@@ -44,8 +45,7 @@ pub(crate) struct Registry {
     /// The table's count of write delegations, which is readable without its lock.
     write_count: Arc<AtomicUsize>,
     write_hint: WriteDelegationHint,
-    /// Returned delegations that the replicas have yet to be notified of, each with the other nodes that have its record.
-    pending_returns: Mutex<Vec<(DelegationReturn, Vec<NodeId>)>>,
+    pending_returns: Mutex<returns::PendingReturns>,
     /// Nodes that run a release without the registry.
     legacy_nodes: Mutex<BTreeSet<NodeId>>,
     failures: Mutex<RecentFailures>,

@@ -217,6 +217,9 @@ fn compound<'a>(server: &'a Arc<Server>, relay: &'a Relay, received: ReceivedCal
             builder.status = Status::Inval;
             return Outcome::Reply(builder.finish());
         }
+        if relay.redirects(server, reader.rest_slice()) {
+            return Outcome::Close;
+        }
         relay.record_compound();
         // Look up the groups before routing, because the client's home node may change during the wait.
         let groups = server.groups_of(&call.header.credential).await;
@@ -311,9 +314,6 @@ impl Execution<'_> {
         }
         if let Ok(node) = self.cx.file() {
             self.relay.load.record_use(&node.export);
-        }
-        if self.reply.status == Status::BadSession {
-            self.relay.on_lost_session(self.cx.server);
         }
         let encoded = self.reply.finish();
         if let Some(slot) = self.slot.take() {

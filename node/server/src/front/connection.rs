@@ -101,7 +101,6 @@ pub async fn serve(server: Arc<Server>, stream: TcpStream, peer: std::net::Socke
         busy_since: None,
         is_quick: false,
         is_lockstep: false,
-        is_dismissed: false,
         eof: false,
         logged_version: false,
     };
@@ -157,8 +156,6 @@ struct Connection<'a> {
     is_quick: bool,
     /// The buffered calls arrived soon after the last replies, with idle time between: client and node are in lockstep.
     is_lockstep: bool,
-    /// The connection ends as after a migration. See [`Relay::on_lost_session`].
-    is_dismissed: bool,
     eof: bool,
     logged_version: bool,
 }
@@ -208,8 +205,6 @@ impl Connection<'_> {
             let has_output = !self.output.is_empty() || self.stream.unsent_bytes() > 0;
             let idle = self.running.is_empty() && !has_output;
             draining |= self.stream.is_exhausted();
-            // Another call may hang, and must not keep the connection open but unread.
-            self.is_dismissed |= self.relay.take_dismissal() && self.running.is_empty();
             let migration = self.migration();
             if idle && (draining || self.eof || migration == MigrationState::Gone && self.callback_queue.is_empty()) {
                 return Ok(());
@@ -279,7 +274,7 @@ impl Connection<'_> {
 
     /// The migration state of the client that uses the connection.
     fn migration(&mut self) -> MigrationState {
-        if self.is_dismissed {
+        if self.relay.is_redirected() {
             return MigrationState::Gone;
         }
         let current = self.client.as_ref().map(|(client, _)| client.id);
@@ -440,6 +435,8 @@ impl Connection<'_> {
                 }
                 self.output.push(reply);
             }
+            // The connection ends as after a migration.
+            Outcome::Close if self.relay.is_redirected() => {}
             Outcome::Close => {
                 return Err(invalid("call dropped: malformed, replayed, or its home node is unreachable"));
             }

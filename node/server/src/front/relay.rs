@@ -27,7 +27,7 @@ use forebay_client::{
 };
 use forebay_meta::state::NodeId;
 use forebay_proto::{
-    nfs4::{ClientId, Status},
+    nfs4::ClientId,
     rpc::{AcceptStatus, AuthFlavor, AuthStatus, Call, CallHeader, Credential, Reply, ReplyHeader},
     xdr::{Encoded, Reader, Writer},
 };
@@ -41,7 +41,8 @@ use tokio::{net::TcpStream, sync::mpsc, time::timeout};
 
 use super::{
     outcome::Outcome,
-    route::{Route, RoutingKey, has_successor, locate},
+    redirect::Redirect,
+    route::{Route, RoutingKey, locate},
 };
 #[doc(hidden)]
 pub use crate::compat::relay::*;
@@ -129,8 +130,7 @@ pub struct Relay {
     has_compound: AtomicBool,
     kernel_has_keys: AtomicBool,
     callbacks: Arc<Callbacks>,
-    /// See [`Relay::on_lost_session`].
-    dismissal: AtomicBool,
+    redirect: Redirect,
     pub(crate) load: ConnectionLoad,
 }
 
@@ -149,14 +149,14 @@ impl Relay {
             has_compound: AtomicBool::new(false),
             kernel_has_keys: AtomicBool::new(false),
             callbacks,
-            dismissal: AtomicBool::new(false),
+            redirect: Redirect::default(),
             load: ConnectionLoad::default(),
         }
     }
 
     /// The connection's callback channel, if it reaches the client.
     pub fn callbacks(&self) -> Option<&Arc<Callbacks>> {
-        (!self.is_relayed() || self.callbacks.is_relayed()).then_some(&self.callbacks)
+        (!self.is_relayed() || self.callbacks.is_forwarded()).then_some(&self.callbacks)
     }
 
     fn origin(&self) -> Client {
@@ -231,18 +231,17 @@ impl Relay {
         self.client.lock().clone()
     }
 
-    /// Records a reply of BADSESSION. A draining node then closes the connection. The client has more calls to make, so it
-    /// reconnects at once, and the load balancer chooses again. A new session on this connection would lose its back
-    /// channel with this node, and an idle client would not notice.
-    pub(super) fn on_lost_session(&self, server: &Server) {
-        if !self.is_relayed() && self.load.endpoint.get().is_none() && has_successor(server) {
-            self.dismissal.store(true, Ordering::Relaxed);
+    /// Decides whether to [redirect](super::redirect) the client instead of running a COMPOUND, which is not recorded
+    /// yet. `operations` is what follows its header.
+    pub(super) fn redirects(&self, server: &Server, operations: &[u8]) -> bool {
+        if !self.is_relayed() && self.load.endpoint.get().is_none() {
+            self.redirect.observe(server, operations, !self.has_seen_compound());
         }
+        self.is_redirected()
     }
 
-    /// Whether a reply since the last call of this function should end the connection.
-    pub(super) fn take_dismissal(&self) -> bool {
-        self.dismissal.load(Ordering::Relaxed) && self.dismissal.swap(false, Ordering::Relaxed)
+    pub(super) fn is_redirected(&self) -> bool {
+        self.redirect.is_due()
     }
 
     /// Finds the home node for a COMPOUND and relays it there if necessary. `operations` is what follows its header.
@@ -328,9 +327,6 @@ impl Relay {
         match reply {
             Some(reply) if !is_refused(&reply) => {
                 server.metrics.relayed.increment(1);
-                if is_bad_session(&reply) {
-                    self.on_lost_session(server);
-                }
                 if is_vouched && is_denied(&reply) {
                     tracing::warn!(
                         node = node.0,
@@ -418,7 +414,7 @@ impl Relay {
                 }
             }
             (VERSION, PASS_CALLBACKS) if self.is_relayed() => {
-                self.callbacks.set_relayed();
+                self.callbacks.set_forwarded();
                 respond(ReplyHeader::Accepted(AcceptStatus::Success), &[])
             }
             _ => respond(ReplyHeader::Accepted(AcceptStatus::ProcedureUnavailable), &[]),
@@ -542,10 +538,6 @@ fn accepted(reply: Bytes) -> Option<Reader> {
 /// Whether a record's credential flavour (RFC 5531 §9) says that a node has authenticated the user.
 fn is_vouched(record: &Bytes) -> bool {
     record.get(24..28) == Some(&AuthFlavor::VOUCHED.0.to_be_bytes())
-}
-
-fn is_bad_session(reply: &Bytes) -> bool {
-    accepted(reply.clone()).is_some_and(|mut results| results.u32().ok() == Some(Status::BadSession.number()))
 }
 
 fn is_denied(reply: &Bytes) -> bool {

@@ -127,9 +127,15 @@ fn successor(server: &Server, state: &State, choice: u64) -> Option<Route> {
     server.is_draining().then(|| other_node(state, server.home().node, choice))?
 }
 
-/// Whether this node is draining, and another is serving.
-pub(super) fn has_successor(server: &Server) -> bool {
-    server.plane.read(|state| successor(server, state, 0).is_some())
+/// Whether a client has no home node, and therefore no session.
+pub(super) fn awaits_adoption(server: &Server, client: ClientId) -> bool {
+    server.plane.read(|state| state.clients.client(client.0).is_some_and(|record| state.is_vacant(record.home)))
+}
+
+/// Whether another node is serving and has announced no drain.
+pub(super) fn has_adopter(server: &Server) -> bool {
+    let me = server.home().node;
+    server.plane.read(|state| state.nodes.iter().any(|(node, _)| node != me && state.nodes.takes_clients(node)))
 }
 
 /// Picks a serving node other than `me`, if possible one that takes clients.

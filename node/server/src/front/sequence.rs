@@ -74,8 +74,7 @@ pub enum SequenceStart {
 
 /// Validates SEQUENCE and takes the slot. `digest` is a non-zero hash of what follows it.
 ///
-/// If the client is migrating, this waits for the outcome. Linux pauses for three seconds before it reconnects if it
-/// got no reply on a connection. A retransmission waits for the end of the original call.
+/// If the client is migrating, this waits for the outcome. A retransmission waits for the end of the original call.
 pub async fn begin(
     server: &Server,
     args: &SequenceArgs,

@@ -20,6 +20,10 @@ use crate::{
 
 /// The polling interval while another call adopts the client.
 const ADOPTION_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The polling interval while a migrating client's calls are held back.
+const QUIESCE_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// How long a migration waits for the registry to record returned delegations. One of its nodes may not respond.
+const RETURNS_TIMEOUT: Duration = Duration::from_millis(250);
 /// A file owner waits at least 15 s for an unreachable holder, so a shorter gap in the node lease costs no delegation.
 const GAP_WITHOUT_REVOCATIONS: Duration = Duration::from_secs(10);
 
@@ -202,13 +206,13 @@ impl Server {
         }
         shared.set_migration(MigrationState::Leaving);
         self.prompt_holder(client);
-        let quiesce = async {
-            while self.sessions.of_client(client).iter().any(|session| session.busy(None)) {
-                tokio::time::sleep(Duration::from_millis(2)).await;
-            }
-        };
+        let has_no_calls = || !self.sessions.of_client(client).iter().any(|session| session.busy(None));
+        let is_idle = poll_until(has_no_calls, timeout).await;
+        if is_idle && let Some(registry) = self.delegation_registry() {
+            // The next node would adopt these delegations, and mutations would wait while the client denies them.
+            poll_until(|| !registry.has_pending_returns(client.0), RETURNS_TIMEOUT).await;
+        }
         let command = Command::MoveClient { clientid: client.0, from: self.home(), to: Home::NONE };
-        let is_idle = tokio::time::timeout(timeout, quiesce).await.is_ok();
         // The proposal has no timeout here. A late commit would move a client whose calls have resumed.
         let is_released = is_idle && self.plane.propose(command).await.is_ok();
         if is_released {
@@ -231,4 +235,14 @@ impl Server {
             }
         }
     }
+}
+
+/// Returns whether the condition became true in time.
+async fn poll_until(condition: impl Fn() -> bool, timeout: Duration) -> bool {
+    let polling = async move {
+        while !condition() {
+            tokio::time::sleep(QUIESCE_POLL_INTERVAL).await;
+        }
+    };
+    tokio::time::timeout(timeout, polling).await.is_ok()
 }

@@ -9,9 +9,9 @@ use std::{
     pin::pin,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU32, Ordering},
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -40,31 +40,35 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of attempts per callback.
 const ATTEMPTS_MAX: usize = 20;
 
+/// The number of the latest connection. The first has 1.
+static LAST_CONNECTION: AtomicU64 = AtomicU64::new(0);
+
 /// The callback direction of a connection.
 #[derive(Debug)]
 pub struct Callbacks {
     outgoing: mpsc::Sender<Encoded>,
     waiting: Mutex<HashMap<u32, oneshot::Sender<Bytes>>>,
     next_xid: AtomicU32,
-    opened: Instant,
-    is_relayed: AtomicBool,
+    connection: u64,
+    is_forwarded: AtomicBool,
 }
 
 impl Callbacks {
     /// Creates the channel. The connection must send the records that come out of the receiver.
     pub fn new() -> (Arc<Self>, mpsc::Receiver<Encoded>) {
         let (outgoing, queued) = mpsc::channel(QUEUE_MAX);
-        let (waiting, is_relayed) = Default::default();
-        (Arc::new(Self { outgoing, waiting, next_xid: AtomicU32::new(1), opened: Instant::now(), is_relayed }), queued)
+        let (waiting, is_forwarded) = Default::default();
+        let connection = LAST_CONNECTION.fetch_add(1, Ordering::Relaxed) + 1;
+        (Arc::new(Self { outgoing, waiting, next_xid: AtomicU32::new(1), connection, is_forwarded }), queued)
     }
 
     /// Records that the connection is a relay link, whose other node passes callbacks on to the client.
-    pub(crate) fn set_relayed(&self) {
-        self.is_relayed.store(true, Ordering::Relaxed);
+    pub(crate) fn set_forwarded(&self) {
+        self.is_forwarded.store(true, Ordering::Relaxed);
     }
 
-    pub(crate) fn is_relayed(&self) -> bool {
-        self.is_relayed.load(Ordering::Relaxed)
+    pub(crate) fn is_forwarded(&self) -> bool {
+        self.is_forwarded.load(Ordering::Relaxed)
     }
 
     /// Whether the connection is still open.
@@ -123,8 +127,8 @@ pub struct BackChannel {
     is_unreachable: AtomicBool,
     /// A callback has been unanswered for a while, or the client has reconnected, so the connection may be dead.
     is_unresponsive: AtomicBool,
-    /// When a relay link was bound, until the client uses a later connection.
-    relayed_since: Mutex<Option<Instant>>,
+    /// [`LAST_CONNECTION`] when a relay link was bound, until the client uses a later connection. Otherwise 0.
+    relayed_since: AtomicU64,
     /// The `csa_sequenceid` of the last callback that the client accepted.
     sequence: tokio::sync::Mutex<u32>,
 }
@@ -145,7 +149,8 @@ enum SequenceOutcome {
 impl BackChannel {
     /// Binds the back channel to a connection, with this minor version.
     pub fn bind(&self, to: &Arc<Callbacks>, minor_version: u32) {
-        *self.relayed_since.lock() = to.is_relayed().then(Instant::now);
+        let since = if to.is_forwarded() { LAST_CONNECTION.load(Ordering::Relaxed) } else { 0 };
+        self.relayed_since.store(since, Ordering::Relaxed);
         self.is_unreachable.store(false, Ordering::Relaxed);
         self.is_unresponsive.store(false, Ordering::Relaxed);
         self.path.send_replace(Some((to.clone(), minor_version)));
@@ -153,8 +158,9 @@ impl BackChannel {
 
     /// Records a call on a connection. A load balancer resets only the client's side of a connection to a draining node,
     /// whose relay link stays open. A later connection is the only sign of that.
-    pub(crate) fn observe(&self, connection: &Callbacks) {
-        if self.relayed_since.lock().take_if(|bound| connection.opened > *bound).is_some() {
+    pub(crate) fn observe(&self, used: &Callbacks) {
+        let clear_if_earlier = |since| (1..used.connection).contains(&since).then_some(0);
+        if self.relayed_since.fetch_update(Ordering::Relaxed, Ordering::Relaxed, clear_if_earlier).is_ok() {
             self.is_unresponsive.store(true, Ordering::Relaxed);
         }
     }

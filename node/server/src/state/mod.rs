@@ -19,6 +19,7 @@ pub(crate) mod mutations;
 pub(crate) mod nfs3_locks;
 pub(crate) mod recall;
 pub mod recovery;
+pub(crate) mod redirect_counts;
 pub(crate) mod released;
 pub(crate) mod reports;
 pub mod sessions;

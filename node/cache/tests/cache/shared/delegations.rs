@@ -419,7 +419,10 @@ async fn returned_delegation_does_not_come_back_in_a_later_migration() {
     for &DelegationRecord { file, client, number, .. } in &kept[..15] {
         node(3).returned(DelegationReturn { file, client, number, is_revoked: false });
     }
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    assert!(!node(3).has_pending_returns(1), "another client");
+    while node(3).has_pending_returns(0) {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
     let files = |records: &[DelegationRecord]| records.iter().map(|record| record.file).collect::<Vec<_>>();
     assert_eq!(files(&node(4).claim(0).await.kept), files(&kept[15..]));
 }

@@ -273,21 +273,19 @@ impl Coherence {
     /// Notifies the nodes that have the records of returned delegations. A lost notification costs a needless recall, which
     /// reaches the client if it has migrated since.
     pub(crate) fn send_returns(self: &Arc<Self>) {
-        let returned = std::mem::take(&mut *self.registry.pending_returns.lock());
-        if returned.is_empty() {
-            return;
-        }
+        let Some(batch) = self.registry.pending_returns.lock().take() else { return };
         let Some(ring) = self.ring() else { return };
         let (now, mut by_node) = (self.now(), BTreeMap::<NodeId, Vec<DelegationReturn>>::new());
-        for (entry, copies) in returned {
+        for &(entry, ref copies) in batch.iter() {
             self.registry.table.lock().apply_return(entry, now);
-            let nodes: BTreeSet<_> = replicas(&ring, entry.file).chain(copies).collect();
+            let nodes: BTreeSet<_> = replicas(&ring, entry.file).chain(copies.iter().copied()).collect();
             let others = nodes.into_iter().filter(|node| *node != self.me);
             others.for_each(|node| by_node.entry(node).or_default().push(entry));
         }
         for (node, returns) in by_node {
-            let this = self.clone();
+            let (this, batch) = (self.clone(), batch.clone());
             tokio::spawn(async move {
+                let _pending = batch;
                 for page in returns.chunks(PAGE_MAX) {
                     let _ = this.send(node, &Message::Returned(page.to_vec()), RPC_TIMEOUT).await;
                 }
@@ -441,7 +439,11 @@ impl DelegationRegistry for Coherence {
         // A recall may remove the record before the return is sent.
         let copies =
             self.registry.table.lock().copies(RecordKey { client: returned.client, file: returned.file }).to_vec();
-        self.registry.pending_returns.lock().push((returned, copies));
+        self.registry.pending_returns.lock().push(returned, copies);
+    }
+
+    fn has_pending_returns(&self, client: u64) -> bool {
+        self.registry.pending_returns.lock().contains(client)
     }
 
     async fn claim(&self, client: u64) -> ClaimedDelegations {

@@ -1,0 +1,22 @@
+//! Limits how often a draining node sends a client back to the load balancer.
+
+use std::sync::atomic::{AtomicU8, Ordering};
+
+/// A client that returns more often has mounted this node directly, or its load balancer always chooses alike.
+const REDIRECTS_MAX: u8 = 16;
+const COUNTERS: usize = 1 << 16;
+
+/// Counts the redirects of one drain, by a hash of the session or client ID. A collision only ends them earlier.
+#[derive(Debug)]
+pub(crate) struct RedirectCounts(Box<[AtomicU8]>);
+
+impl RedirectCounts {
+    pub(crate) fn new() -> Self {
+        Self((0..COUNTERS).map(|_| AtomicU8::new(0)).collect())
+    }
+
+    pub(crate) fn try_add(&self, hash: u64) -> bool {
+        let add = |count| (count < REDIRECTS_MAX).then_some(count + 1);
+        self.0[hash as usize % COUNTERS].fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
+    }
+}
