@@ -29,7 +29,7 @@ fn guest_runs_a_script_and_receives_variables_and_signals() -> Result<()> {
 }
 
 #[test]
-fn balancer_accepts_the_ports_that_were_connected_to_a_terminated_machine() -> Result<()> {
+fn balancer_accepts_the_ports_of_connections_that_it_has_reset() -> Result<()> {
     let net = Net::create()?;
     let mut cluster = Cluster::start(&net, Options::default())?;
     let (frontend, namespace) = (cluster.frontend(0), cluster.client_namespace().to_owned());
@@ -45,11 +45,13 @@ fn balancer_accepts_the_ports_that_were_connected_to_a_terminated_machine() -> R
         std::thread::scope(|scope| scope.spawn(|| (700..760).map(connect).collect()).join().unwrap())
     };
     let sockets = connect_all()?;
-    ensure!(!cluster.balancer().unwrap().clients_of(&[cluster.address(0)]).is_empty());
+    let mut doomed = cluster.balancer().unwrap().clients_of(&[cluster.address(0)]).len();
+    ensure!(doomed > 0);
     cluster.terminate(0)?;
-    cluster.wait_until("the target is removed", |cluster| {
-        cluster.balancer().is_some_and(|balancer| balancer.healthy().len() == 2 && balancer.all_healthy())
-    })?;
+    forebay_fixtures::wait_until("the connections are reset", || {
+        doomed -= sockets.iter().filter(|socket| socket.take_error().unwrap().is_some()).count();
+        doomed == 0
+    });
     drop(sockets);
     connect_all().map(drop)
 }

@@ -31,8 +31,8 @@ use super::{
     require, reset, run,
 };
 
-/// Health checks after which the connections of an unhealthy target count as reset.
-const RESET_ROUNDS: u32 = 2;
+/// How long the reset of a connection is repeated. One that crosses with data has the wrong sequence number.
+const RESET_TIME: Duration = Duration::from_secs(20);
 
 /// Health check and deregistration settings.
 #[derive(Clone, Copy, Debug)]
@@ -60,8 +60,6 @@ struct Target {
     is_healthy: bool,
     /// Consecutive checks that contradicted `is_healthy`.
     streak: u32,
-    /// Consecutive failed checks.
-    failures: u32,
     /// When deregistration takes effect.
     removed_at: Option<Instant>,
 }
@@ -129,7 +127,7 @@ impl Balancer {
 
     /// Adds a target, which receives connections once it is healthy.
     pub fn register(&self, target: Ipv4Addr) {
-        let initial = Target { is_healthy: false, streak: 0, failures: 0, removed_at: None };
+        let initial = Target { is_healthy: false, streak: 0, removed_at: None };
         self.shared.targets.lock().insert(target, initial);
     }
 
@@ -188,7 +186,7 @@ impl Shared {
             eprintln!("balancer: {error:#}");
             return;
         }
-        let mut rules = String::new();
+        let (mut rules, mut ended) = (String::new(), BTreeMap::new());
         while !self.stop.load(Ordering::Relaxed) {
             let started = Instant::now();
             self.check_targets();
@@ -199,7 +197,7 @@ impl Shared {
                     Err(error) => eprintln!("balancer: {error:#}"),
                 }
             }
-            if let Err(error) = self.reset_unhealthy_connections().and_then(|()| self.forget_terminated_targets()) {
+            if let Err(error) = self.reset_unhealthy_connections(&mut ended) {
                 eprintln!("balancer: {error:#}");
             }
             std::thread::sleep(self.options.interval.saturating_sub(started.elapsed()));
@@ -217,7 +215,6 @@ impl Shared {
         for (address, is_up) in results {
             let Some(target) = targets.get_mut(&address) else { continue };
             target.streak = if is_up == target.is_healthy { 0 } else { target.streak + 1 };
-            target.failures = if is_up { 0 } else { target.failures + 1 };
             let threshold = if is_up { self.options.healthy_after } else { self.options.unhealthy_after };
             if target.streak >= threshold {
                 *target = Target { is_healthy: is_up, streak: 0, ..*target };
@@ -246,6 +243,8 @@ impl Shared {
         // Fail open if no target is healthy.
         let chosen = if healthy.is_empty() { targets.keys().collect() } else { healthy };
         let mut rules = String::from("flush chain ip balancer choose\nflush chain ip balancer pass\n");
+        // Without its conntrack entry, a target's packet would bypass the translation, and the client would reset that side too.
+        rules.push_str("add rule ip balancer pass ip daddr . tcp dport @ended ct state invalid drop\n");
         if !chosen.is_empty() {
             let entries: Vec<String> =
                 chosen.iter().enumerate().map(|(index, address)| format!("{index} : {address}")).collect();
@@ -273,44 +272,43 @@ impl Shared {
     }
 
     /// A client that awaits a reply sends no packet that could be rejected, so this provokes one. See [`reset`].
-    fn reset_unhealthy_connections(&self) -> Result<()> {
+    fn reset_unhealthy_connections(&self, ended: &mut BTreeMap<SocketAddrV4, Instant>) -> Result<()> {
+        ended.retain(|_, since| since.elapsed() < RESET_TIME);
+        ended.extend(self.end_unhealthy_connections()?.into_iter().map(|client| (client, Instant::now())));
+        ended.keys().try_for_each(|client| reset::provoke_challenge_ack(self.frontend, *client))
+    }
+
+    /// Stops forwarding the connections of unhealthy targets, and returns the clients' ends.
+    fn end_unhealthy_connections(&self) -> Result<Vec<SocketAddrV4>> {
         let unhealthy: Vec<Ipv4Addr> = {
             let targets = self.targets.lock();
             let any_unhealthy = targets.values().any(|target| !target.is_healthy);
             if !any_unhealthy || targets.values().all(|target| !target.is_healthy) {
-                return Ok(());
+                return Ok(Vec::new());
             }
             targets.iter().filter(|(_, target)| !target.is_healthy).map(|(address, _)| *address).collect()
         };
         let connections =
             fs::read_to_string("/proc/thread-self/net/nf_conntrack").context("the kernel's connections")?;
-        let port = self.frontend.port();
+        let (frontend, port) = (self.frontend.ip().to_string(), self.frontend.port());
         let flows = connections.lines().filter_map(reset::Flow::parse);
-        let doomed: Vec<reset::Flow> =
-            flows.filter(|flow| unhealthy.contains(&flow.target) && flow.port == port && !flow.is_direct).collect();
-        if doomed.is_empty() {
-            return Ok(());
+        let doomed = flows.filter(|flow| unhealthy.contains(&flow.target) && flow.port == port && !flow.is_direct);
+        let clients: Vec<_> = doomed.map(|flow| flow.client).collect();
+        if !clients.is_empty() {
+            // The local stack gets these clients' packets. It has no such connection and replies with a reset.
+            let element = |it: &SocketAddrV4| format!("{} . {} timeout {}s", it.ip(), it.port(), RESET_TIME.as_secs());
+            let elements = clients.iter().map(element).collect::<Vec<_>>().join(", ");
+            nft(&self.namespace, &format!("add element ip balancer ended {{ {elements} }}\n"))?;
         }
-        // Stop forwarding these clients' packets. The local stack has no such connection and replies with a reset.
-        let elements = doomed.iter().map(|flow| format!("{} . {} timeout 20s", flow.client.ip(), flow.client.port()));
-        let elements = elements.collect::<Vec<_>>().join(", ");
-        nft(&self.namespace, &format!("add element ip balancer ended {{ {elements} }}\n"))?;
-        for flow in doomed {
-            reset::provoke_challenge_ack(self.frontend, flow.client)?;
+        // An entry, even of an incomplete handshake, would lead the next SYN from its port to the same target.
+        for target in unhealthy {
+            let fields = [format!("dst={frontend} "), format!("src={target} ")];
+            if connections.lines().any(|line| fields.iter().all(|field| line.contains(field))) {
+                let filter = ["--orig-dst", &frontend, "--reply-src", &target.to_string()];
+                // The exit status is 1 if there are none.
+                Command::new("conntrack").arg("--delete").args(filter).output().context("running conntrack")?;
+            }
         }
-        Ok(())
-    }
-
-    /// Deletes the conntrack entries of the targets that are deregistered and have had their connections reset. They would
-    /// lead a new connection from the same port to a machine that is off.
-    fn forget_terminated_targets(&self) -> Result<()> {
-        let mut targets = self.targets.lock().clone();
-        targets.retain(|_, it| it.removed_at.is_some() && it.failures >= self.options.unhealthy_after + RESET_ROUNDS);
-        for target in targets.keys() {
-            let filter = ["--orig-dst", &self.frontend.ip().to_string(), "--reply-src", &target.to_string()];
-            // The exit status is 1 if there are none.
-            Command::new("conntrack").arg("--delete").args(filter).output().context("running conntrack")?;
-        }
-        Ok(())
+        Ok(clients)
     }
 }
