@@ -102,12 +102,19 @@ fn select_voters(nodes: &Nodes, group: &GroupView, leader: NodeId, policy: Voter
     let mut voters: BTreeSet<NodeId> = group.voters.iter().copied().filter(is_usable).collect();
     let mut candidates: Vec<NodeId> = group.learners.iter().copied().filter(is_usable).collect();
     candidates.retain(|id| group.lag.get(id).is_some_and(|lag| *lag <= LAG_MAX));
+    // Nodes that drain together leave the ring one by one, and each transfer of leadership delays proposals.
+    let lasts = |id: &NodeId| !nodes.has_announced_drain(*id);
+    if is_draining && voters.iter().chain(&candidates).copied().filter(lasts).count() >= policy.voters {
+        voters.retain(lasts);
+        candidates.retain(lasts);
+    }
 
     while voters.len() < policy.voters {
         let Some(best) = best_candidate(nodes, &voters, &candidates) else { break };
         voters.insert(best);
         candidates.retain(|id| *id != best);
     }
+    candidates.retain(lasts);
     improve(nodes, &mut voters, candidates, leader);
     if is_draining && voters.is_empty() {
         return [leader].into();
@@ -170,7 +177,7 @@ fn rank(nodes: &Nodes, voters: &BTreeSet<NodeId>, id: NodeId) -> (bool, usize, N
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::{Changes, Command, NodeDescription, State};
+    use crate::state::{Changes, Command, Home, NodeDescription, State};
 
     /// Builds a state with nodes numbered from 1, given as (zone, may vote).
     fn cluster(nodes: &[(&str, bool)]) -> State {
@@ -288,6 +295,32 @@ mod tests {
         assert_eq!(step, Some(Step::SetVoters(ids(&[1, 2, 3]))));
         converge(&state, &mut group, 2);
         assert!(!group.is_changing);
+    }
+
+    #[test]
+    fn voters_that_drain_together_are_replaced_in_one_change_if_enough_nodes_stay() {
+        let cases: [(&[u64], _); 5] = [
+            (&[1], [2, 3, 4]),
+            (&[1, 2], [3, 4, 5]),
+            (&[1, 4], [2, 3, 5]),
+            (&[1, 2, 3, 4], [5, 6, 7]),
+            (&[1, 2, 3, 4, 5], [2, 3, 4]),
+        ];
+        for (announced, expected) in cases {
+            // The nodes that drain would otherwise be preferred.
+            let mut state = cluster(&[1, 2, 3, 4, 5, 6, 7].map(|node| ("a", node <= 4)));
+            for node in ids(announced) {
+                let epoch = state.nodes.node(node).unwrap().epoch;
+                state.apply(&Command::AnnounceDrain(Home { node, epoch }), &mut Changes::default());
+            }
+            let mut group = group(&[1, 2, 3], &[4, 5, 6, 7]);
+            let step = |state: &State| next_step(&state.nodes, &group, NodeId(1), VoterPolicy::default());
+            assert_eq!(step(&state), None, "more announcements may follow {announced:?}");
+            set_state(&mut state, 1, NodeState::Draining);
+            assert_eq!(step(&state), Some(Step::SetVoters(ids(&expected))), "{announced:?}");
+            converge(&state, &mut group, expected[0]);
+            assert_eq!(group.voters, ids(&expected), "{announced:?}");
+        }
     }
 
     #[test]

@@ -132,6 +132,10 @@ impl Nodes {
         self.node(id).is_some_and(|record| record.state == NodeState::Serving) && !self.drains.contains(&id)
     }
 
+    pub(crate) fn has_announced_drain(&self, id: NodeId) -> bool {
+        self.drains.contains(&id)
+    }
+
     /// The name of each member's instance in its Auto Scaling group, or `None` if it is in no group.
     pub fn machines(&self) -> &BTreeMap<NodeId, Option<String>> {
         &self.machines.0
