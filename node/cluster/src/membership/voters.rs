@@ -75,12 +75,16 @@ impl Leader {
                 self.metadata.group().add_learners(peers).await
             }
             Step::SetVoters(voters) => {
-                let is_voter = voters.contains(&self.me);
-                if !is_voter && transfer_leadership(self.metadata.group(), |id| voters.contains(&id)).await {
+                let are_ready = self.have_acknowledged(voters, &status).await;
+                // A transfer to a voter that has just died would cost an election.
+                let matched = self.metadata.group().status().matched;
+                let may_lead =
+                    |id: NodeId| voters.contains(&id) && matched.get(&id.0).is_some_and(|at| *at >= status.last);
+                if !voters.contains(&self.me) && transfer_leadership(self.metadata.group(), may_lead).await {
                     return;
                 }
                 // A chosen node may have begun to drain during the wait.
-                if !self.have_acknowledged(voters, &status).await || next_step().as_ref() != Some(&step) {
+                if !are_ready || next_step().as_ref() != Some(&step) {
                     return;
                 }
                 self.metadata.group().change_voters(voters.iter().map(|id| id.0).collect(), true).await
