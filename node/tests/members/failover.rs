@@ -616,8 +616,7 @@ async fn client_that_dies_after_being_sent_away_loses_its_locks_with_its_lease()
     draining.await.unwrap();
 }
 
-/// A client with a call in flight is being migrated. Its new connections must get a reply before they are closed, or
-/// Linux waits for 3 s.
+/// A client with a call in flight is being migrated. Its new connections must get a reply before they are closed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_connection_gets_reply_during_client_migration() {
     let mut farm = three_nodes(&[]);
