@@ -24,7 +24,7 @@ use openraft::{
     raft::linearizable_read::{Linearizer, ReadLogId},
 };
 use tokio::{
-    sync::Semaphore,
+    sync::{RwLock, Semaphore},
     time::{self, Instant},
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -126,6 +126,9 @@ pub(super) struct Inner<C: Core> {
     id: NodeId,
     timeout: Duration,
     in_flight: Semaphore,
+    /// Shared by the proposals that this node executes as leader. [`Group::pause_proposals`] takes it exclusively.
+    writes: RwLock<()>,
+    election_timeout: Duration,
     log: LogWatch,
     _housekeeping: DropGuard,
 }
@@ -168,7 +171,18 @@ impl<C: Core> Group<C> {
         tokio::spawn(permanent("Raft snapshots", trigger_snapshots(raft.clone(), replica.clone(), stop.clone())));
         let in_flight = Semaphore::new(MAX_IN_FLIGHT_BYTES);
         let _housekeeping = stop.drop_guard();
-        let inner = Inner { raft, replica, transport, id, timeout, in_flight, log: watch, _housekeeping };
+        let inner = Inner {
+            raft,
+            replica,
+            transport,
+            id,
+            timeout,
+            in_flight,
+            writes: RwLock::default(),
+            election_timeout: timing.election,
+            log: watch,
+            _housekeeping,
+        };
         Ok(Self { inner: Arc::new(inner) })
     }
 
@@ -263,6 +277,15 @@ impl<C: Core> Group<C> {
     pub async fn remove_learners(&self, learners: BTreeSet<NodeId>) -> Result<(), ChangeError> {
         let change = ChangeMembers::RemoveNodes(learners);
         self.inner.raft.change_membership(change, false).await.map(drop).map_err(change_error)
+    }
+
+    /// Waits for the proposals that this node is executing as leader, and defers new ones until the result is dropped.
+    /// Gives up after an election timeout.
+    ///
+    /// This precedes a planned leadership transfer. A former leader can answer proposals only after its successor has
+    /// found where their logs match, which takes many round trips.
+    pub async fn pause_proposals(&self) -> Option<impl Sized + Send> {
+        time::timeout(self.inner.election_timeout, self.inner.writes.write()).await.ok()
     }
 
     /// Starts a leadership transfer to `to`. Leader only.
@@ -430,6 +453,7 @@ impl<C: Core> Inner<C> {
     }
 
     async fn write(&self, command: CommandBytes, timeout: Duration) -> RequestOutcome {
+        let Ok(_writing) = self.writes.try_read() else { return RequestOutcome::NotDone(None) };
         match time::timeout(timeout, self.raft.client_write(command)).await {
             Ok(Ok(response)) => RequestOutcome::Reply(response.data),
             Ok(Err(error)) => write_outcome(error),

@@ -129,7 +129,7 @@ impl Nodes {
 
     /// Whether the node serves, and has not announced a drain.
     pub fn takes_clients(&self, id: NodeId) -> bool {
-        self.node(id).is_some_and(|record| record.state == NodeState::Serving) && !self.drains.contains(&id)
+        self.node(id).is_some_and(|record| record.state == NodeState::Serving) && !self.has_announced_drain(id)
     }
 
     pub(crate) fn has_announced_drain(&self, id: NodeId) -> bool {

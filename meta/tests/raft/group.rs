@@ -7,8 +7,9 @@ use std::{
 };
 
 use forebay_meta::raft::{
-    ChangeError, CommandBytes, Endpoint, MAX_COMMAND_BYTES, Peer, ProposeError, ReadError, Request, RequestOutcome,
-    Rpc, RpcReply, SnapshotAfter, StartError, in_process::NoFaults,
+    ChangeError, CommandBytes, Endpoint, MAX_COMMAND_BYTES, NodeId, Peer, ProposeError, ReadError, Request,
+    RequestOutcome, Rpc, RpcReply, SnapshotAfter, StartError,
+    in_process::{FaultModel, NoFaults},
 };
 
 use crate::{
@@ -207,4 +208,28 @@ fn leadership_is_transferred_on_request() {
     wait_for("the other to lead", || (cluster.current_leader() == Some(other)).then_some(()));
     let reply = block_on(cluster.node(leader).unwrap().propose(&append(1, 0, 1)));
     assert_eq!(reply, Ok(Reply::Position(1)), "the first write after an election needs no help from the caller");
+}
+
+#[test]
+fn paused_leader_applies_earlier_proposals_and_leaves_later_ones_to_its_successor() {
+    struct Distant;
+    impl FaultModel for Distant {
+        fn passage(&self, _from: NodeId, _to: NodeId) -> Option<Duration> {
+            Some(Duration::from_millis(10))
+        }
+    }
+    let cluster =
+        Cluster::new(Arc::new(Distant), SnapshotAfter::default(), TIMEOUT).with_stable_leader().bootstrap(3, 3);
+    let (leader, other) = (cluster.node(cluster.leader()).unwrap(), cluster.leader() % 3 + 1);
+    block_on(leader.propose(&append(1, 0, 0))).unwrap();
+    let transfer = async {
+        let _paused = leader.pause_proposals().await.unwrap();
+        leader.transfer_leadership(other).await.unwrap();
+        leader.read_local(|core| core.all().count())
+    };
+    let (earlier, later) = (append(1, 0, 1), append(1, 0, 2));
+    let (earlier, applied, later) =
+        block_on(futures_util::future::join3(leader.propose(&earlier), transfer, leader.propose(&later)));
+    assert_eq!((earlier, applied, later), (Ok(Reply::Position(1)), 2, Ok(Reply::Position(2))));
+    assert_eq!(cluster.current_leader(), Some(other));
 }

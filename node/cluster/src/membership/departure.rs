@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use super::{
     Cluster, HEARTBEAT, HEARTBEAT_RETRY, LEAVE_TIMEOUT, VIEW_POLL_INTERVAL,
     start::propose,
-    voters::{group_view, transfer_leadership},
+    voters::{group_view, step_down},
 };
 
 /// A drain stops waiting once it has not reached a quorum for this long, which exceeds an election.
@@ -57,8 +57,8 @@ impl Cluster {
         }
         self.until_not_needed(since_ms).await;
         let is_serving = |id| self.plane.read(|state| state.nodes.ring().members.iter().any(|(node, _)| *node == id));
-        if !transfer_leadership(self.plane.group(), is_serving).await {
-            transfer_leadership(self.plane.group(), |_| true).await;
+        if !step_down(self.plane.group(), is_serving).await {
+            step_down(self.plane.group(), |_| true).await;
         }
     }
 

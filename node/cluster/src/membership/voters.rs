@@ -61,7 +61,7 @@ impl Leader {
         let next_step = || self.metadata.read(|state| voters::next_step(&state.nodes, &group, self.me, policy));
         let Some(step) = next_step() else {
             if !group.voters.contains(&self.me) {
-                transfer_leadership(self.metadata.group(), |_| true).await;
+                step_down(self.metadata.group(), |_| true).await;
             }
             self.start_orphan_expiry().await;
             return self.remove_next_expired_node(&group).await;
@@ -80,7 +80,7 @@ impl Leader {
                 let matched = self.metadata.group().status().matched;
                 let may_lead =
                     |id: NodeId| voters.contains(&id) && matched.get(&id.0).is_some_and(|at| *at >= status.last);
-                if !voters.contains(&self.me) && transfer_leadership(self.metadata.group(), may_lead).await {
+                if !voters.contains(&self.me) && step_down(self.metadata.group(), may_lead).await {
                     return;
                 }
                 // A chosen node may have begun to drain during the wait.
@@ -113,6 +113,12 @@ impl Leader {
         };
         tokio::time::timeout(ACKNOWLEDGEMENT_TIMEOUT, acknowledged).await.is_ok()
     }
+}
+
+/// Like [`transfer_leadership`], for a healthy leader, which first completes the proposals in progress.
+pub(super) async fn step_down(group: &Group<State>, may_lead: impl Fn(NodeId) -> bool) -> bool {
+    let _paused = group.pause_proposals().await;
+    transfer_leadership(group, may_lead).await
 }
 
 /// If this node is the leader, transfers leadership to the most up-to-date voter for which `may_lead` holds. This
