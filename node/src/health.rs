@@ -102,9 +102,14 @@ impl Health {
         is_serving && can_serve
     }
 
+    /// Whether checks arrive regularly, as those of a load balancer do.
+    pub(crate) fn is_polled(&self) -> bool {
+        self.checks.lock().is_polling(Instant::now())
+    }
+
     /// Waits until the load balancer has seen enough failed checks. Returns at once if nothing is polling.
     pub async fn until_out_of_rotation(&self) {
-        while self.checks.lock().is_polling(Instant::now()) && self.failed.load(Ordering::Relaxed) < FAILED_CHECKS {
+        while self.is_polled() && self.failed.load(Ordering::Relaxed) < FAILED_CHECKS {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }

@@ -264,7 +264,9 @@ impl Node {
         self.health.mark_draining();
         if let Some(cluster) = &self.cluster {
             cluster.announce_drain();
-            if tasks::has_balancer(self.rebalance, self.fleet.as_ref()) {
+            // The checks may come from a monitor instead. Unlike rebalancing, redirects then do little harm.
+            let may_have_balancer = self.rebalance == Rebalance::Auto && self.health.is_polled();
+            if may_have_balancer || tasks::has_balancer(self.rebalance, self.fleet.as_ref()) {
                 self.server.begin_redirects();
             }
         }

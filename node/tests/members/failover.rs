@@ -203,13 +203,30 @@ async fn send_clients_past_draining_nodes(farm: &Farm, has_begun: &str) {
     assert!(held.try_join_next().is_none() && !farm.log(1).contains("drain timed out"), "{}", farm.log(1));
 }
 
+/// Checks a node's health as a load balancer does, until the node drains.
+fn check_health(farm: &Farm, node: usize) -> std::thread::JoinHandle<()> {
+    const INTERVAL: Duration = Duration::from_millis(50);
+    let request = minreq::get(format!("http://{}/healthz", farm.admin(node)));
+    let is_draining = move || request.clone().send().unwrap().as_str().unwrap().starts_with("draining");
+    (0..5).for_each(|_| assert!(!is_draining()));
+    std::thread::spawn(move || {
+        while !is_draining() {
+            std::thread::sleep(INTERVAL);
+        }
+    })
+}
+
 /// The load balancer sends some migrated clients back to the draining node, and resets their connections soon after.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn draining_node_behind_a_balancer_redirects_clients_for_a_limited_number_of_times() {
-    for (rebalance, expected) in [("on", 16), ("off", 0)] {
+    for (rebalance, is_checked, expected) in
+        [("on", false, 16), ("auto", true, 16), ("auto", false, 0), ("off", true, 0)]
+    {
         let farm = three_nodes(&[format!("--rebalance={rebalance}")]);
         let (migrated, live) = (farm.client(0, "migrated").await, farm.client(2, "live").await);
+        let checks = is_checked.then(|| [0, 1].map(|node| check_health(&farm, node)));
         let _held = hold_two_drains(&farm, "drain announced").await;
+        checks.into_iter().flatten().for_each(|checks| checks.join().unwrap());
         while migrated.connection.null().await.is_ok() {}
         let redirects = async |node, session| {
             for count in 0..100 {

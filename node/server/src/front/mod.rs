@@ -11,7 +11,7 @@ pub mod listener;
 mod outcome;
 mod output;
 mod proxy_protocol;
-pub(crate) mod redirect;
+mod redirect;
 pub mod relay;
 pub(crate) mod route;
 mod rpcsec_gss;
