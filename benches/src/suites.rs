@@ -30,9 +30,7 @@ pub struct Plan {
 /// # Errors
 /// Fails if any part failed, after running all the others.
 pub fn run(plan: &Plan) -> Result<()> {
-    for warning in Machine::now().warnings() {
-        eprintln!("{warning}");
-    }
+    Machine::check();
     let mut failures = Vec::new();
     for name in &plan.only {
         if let Err(error) = measure(*name, plan).and_then(|part| part.publish(&plan.out)) {

@@ -32,7 +32,10 @@ use forebay_chaos::{
 };
 
 use self::{files::Files, fleet::Day, import::Import, jobs::Farm};
-use crate::{distance::farm::recording, report::progress};
+use crate::{
+    distance::farm::recording,
+    report::{Machine, progress},
+};
 
 const EXPORT: &str = "/farm";
 const CLIENTS: u16 = 300;
@@ -67,6 +70,7 @@ pub(crate) struct Options {
 /// # Errors
 /// The lab cannot be set up, the cluster does not converge, or a target is missed.
 pub(crate) fn run(options: &Options) -> Result<()> {
+    Machine::check();
     let binary = options.binary.as_ref().map(std::fs::canonicalize).transpose().context("--binary")?;
     std::fs::create_dir_all(&options.out).with_context(|| format!("creating {}", options.out.display()))?;
     crate::process::raise_descriptor_limit()?;

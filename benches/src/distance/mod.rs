@@ -95,7 +95,7 @@ struct Sample {
 /// # Errors
 /// A package is missing, a server does not start, or a job fails.
 pub fn run(options: &Options) -> Result<()> {
-    Machine::now().warnings().iter().for_each(|warning| eprintln!("{warning}"));
+    Machine::check();
     if options.only.contains(&Section::Stream) {
         bulk::stream()?.publish(&options.out)?;
     }

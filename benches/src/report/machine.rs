@@ -50,6 +50,11 @@ impl Machine {
         }
     }
 
+    /// Prints the warnings. A run begins with this, or its report would take its own load for other work.
+    pub(crate) fn check() {
+        Self::now().warnings().iter().for_each(|warning| eprintln!("{warning}"));
+    }
+
     pub(crate) fn describe(&self) -> String {
         let memory = super::bytes(self.memory_bytes as f64);
         format!("{} CPUs ({}), {memory} of memory, Linux {}", self.processors, self.model, self.kernel)

@@ -89,7 +89,7 @@ struct Sample {
 /// A package is missing, a server does not start, or a replayed call has another result than the recorded one.
 pub fn run(options: &Options) -> Result<()> {
     anyhow::ensure!(!options.through.contains(&Route::Knfsd), "recordings use NFSv4, and knfsd's clients use NFSv3");
-    Machine::now().warnings().iter().for_each(|warning| eprintln!("{warning}"));
+    Machine::check();
     // Each direct client takes three descriptors here.
     raise_descriptor_limit()?;
     let lab = Lab::enter(&jobs::tree()?)?;
