@@ -52,7 +52,7 @@ if (($${#missing[@]})); then \
   apt-get -q install -y --no-install-recommends -o "DPkg::Path=$$quiet:/usr/sbin:/usr/bin:/sbin:/bin" "$${missing[@]}"; fi
 endef
 
-.PHONY: help demo check test test-long build-tests test-fleet test-kernels pictures simulate public-api nextest bench bench-distance farm-day figures dist licenses fmt deps-build deps-test deps-fleet deps-containers deps-bench deps-dist cargo
+.PHONY: help demo check check-unlocked test test-long build-tests test-fleet test-kernels pictures simulate public-api nextest bench bench-distance farm-day figures dist licenses fmt deps-build deps-test deps-fleet deps-containers deps-bench deps-dist cargo
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -74,7 +74,13 @@ test: fmt build-tests ## run all CI checks; ONLY=NAME runs only the tests whose 
 	$(TESTED) status=0; $(CARGO) test -q --locked --workspace --doc || status=1; $(NEXTEST) || status=1; exit $$status
 endif
 
-test-long: build-tests deps-containers ## run the other tests: repeats on more kernels, real servers, Terraform, containers, and upgrade and rollback
+# `cargo install` and programs that use these crates ignore Cargo.lock.
+check-unlocked: deps-build ## check that the workspace compiles with the newest dependencies that it allows
+	rm -rf $(BUILD)/unlocked/source; mkdir -p $(BUILD)/unlocked/source
+	git ls-files -z -- ':!Cargo.lock' | xargs -0 cp -p --parents -t $(BUILD)/unlocked/source
+	$(call WITH_ROCKSDB,0); $(CARGO) check --workspace --manifest-path $(BUILD)/unlocked/source/Cargo.toml --target-dir $(BUILD)/unlocked
+
+test-long: build-tests deps-containers $(if $(ONLY),,check-unlocked) ## run the other tests: repeats on more kernels, real servers, Terraform, containers, and upgrade and rollback
 	$(TESTED) FOREBAY_PREVIOUS=$${FOREBAY_PREVIOUS:-$$(CARGO=$(CARGO) chaos/previous-release $(BUILD)/previous)}; \
 	  export FOREBAY_PREVIOUS; $(NEXTEST) --ignore-default-filter -E 'not default()' $(ONLY)
 

@@ -11,6 +11,7 @@ use openraft::{async_runtime::watch::WatchReceiver, raft::TransferLeaderRequest,
 use tokio::sync::mpsc;
 
 use super::{
+    append_response::Span,
     core::Core,
     group::Group,
     network::{Endpoint, Rpc, RpcReply},
@@ -26,8 +27,17 @@ impl<C: Core> Endpoint for Group<C> {
     async fn answer(&self, message: Rpc) -> Result<RpcReply, String> {
         let raft = &self.inner.raft;
         Ok(match message {
-            Rpc::Append(rpc) => RpcReply::Append(raft.append_entries(rpc).await.map_err(stopped)?),
-            Rpc::Vote(rpc) => RpcReply::Vote(raft.vote(rpc).await.map_err(stopped)?),
+            Rpc::Append(rpc) => {
+                let span = Span::of(&rpc);
+                RpcReply::Append(span.response(raft.append_entries(rpc).await.map_err(stopped)?))
+            }
+            Rpc::Vote(mut rpc) => {
+                // A transfer comes from the leader of the term before the candidate's, and overrides only its lease.
+                let own = raft.metrics().borrow_watched().vote;
+                let is_next_term = own.leader_id.term.checked_add(1) == Some(rpc.vote.leader_id.term);
+                rpc.leadership_transfer_from = rpc.leadership_transfer_from.and(is_next_term.then_some(own));
+                RpcReply::Vote(raft.vote(rpc).await.map_err(stopped)?)
+            }
             Rpc::PreVote(rpc) => RpcReply::PreVote(raft.pre_vote(rpc).await.map_err(stopped)?),
             Rpc::Transfer { from, to, last } => {
                 let request = TransferLeaderRequest::new(from, to, last);

@@ -21,7 +21,7 @@ use openraft::{
     BasicNode, ChangeMembers, Instant as _, Raft, ReadPolicy, ServerState,
     async_runtime::watch::WatchReceiver,
     errors::{ChangeMembershipError, ClientWriteError, InitializeError, LinearizableReadError, RaftError},
-    raft::linearizable_read::{Linearizer, ReadLogId},
+    raft::linearizable_read::Linearizer,
 };
 use tokio::{
     sync::{RwLock, Semaphore},
@@ -464,7 +464,7 @@ impl<C: Core> Inner<C> {
     /// Waits until the local state has applied the log up to `at`.
     async fn catch_up(&self, at: LogIdOf, deadline: Instant) -> Result<(), ReadError> {
         let timeout = deadline.saturating_duration_since(Instant::now());
-        let linearizer = Linearizer::<Types>::new(self.id, ReadLogId::from_log_id(at), self.replica.applied().last);
+        let linearizer = Linearizer::<Types>::new(self.id, at, None, self.replica.applied().last);
         match linearizer.try_await_ready(&self.raft, Some(timeout)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(ReadError::NotNow),

@@ -3,10 +3,11 @@
 //!
 //! Invariant: the encoding of the messages of release 0.1.0 never changes.
 
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, TransferLeaderError, VoteRequest, VoteResponse};
 use serde::{Deserialize, Serialize};
 
 use super::{
+    append_response::AppendResponse,
     core::Damaged,
     network::{Request, RequestOutcome, Rpc, RpcReply},
     records::{EntryRepr, LogIdRepr, Record, VoteRepr},
@@ -90,7 +91,7 @@ impl Record for Rpc {
         let vote_request = |vote_request: &VoteRequest<Types>| VoteRequestRepr {
             vote: vote_request.vote.to_repr(),
             last: log_id_repr(&vote_request.last_log_id),
-            is_transfer: vote_request.leadership_transfer,
+            is_transfer: vote_request.leadership_transfer_from.is_some(),
         };
         match self {
             Self::Append(append) => RpcRepr::Append {
@@ -112,7 +113,8 @@ impl Record for Rpc {
     fn from_repr(repr: RpcRepr) -> Result<Self, Damaged> {
         let vote_request = |vote_request: VoteRequestRepr| -> Result<VoteRequest<Types>, Damaged> {
             let mut request = VoteRequest::new(Vote::from_repr(vote_request.vote)?, log_id(vote_request.last)?);
-            request.leadership_transfer = vote_request.is_transfer;
+            // The message does not name the leader that authorised the election. The endpoint supplies it.
+            request.leadership_transfer_from = vote_request.is_transfer.then_some(request.vote);
             Ok(request)
         };
         Ok(match repr {
@@ -144,12 +146,10 @@ impl Record for RpcReply {
         };
         match self {
             Self::Append(response) => RpcReplyRepr::Append(match response {
-                AppendEntriesResponse::Success => AppendResponseRepr::Success,
-                AppendEntriesResponse::PartialSuccess(matched) => {
-                    AppendResponseRepr::PartialSuccess(log_id_repr(matched))
-                }
-                AppendEntriesResponse::Conflict => AppendResponseRepr::Conflict,
-                AppendEntriesResponse::HigherVote(vote) => AppendResponseRepr::HigherVote(vote.to_repr()),
+                AppendResponse::Success => AppendResponseRepr::Success,
+                AppendResponse::PartialSuccess(matched) => AppendResponseRepr::PartialSuccess(log_id_repr(matched)),
+                AppendResponse::Conflict => AppendResponseRepr::Conflict,
+                AppendResponse::HigherVote(vote) => AppendResponseRepr::HigherVote(vote.to_repr()),
             }),
             Self::Vote(vote) => RpcReplyRepr::Vote(vote_response(vote)),
             Self::PreVote(vote) => RpcReplyRepr::PreVote(vote_response(vote)),
@@ -181,10 +181,10 @@ impl Record for RpcReply {
         };
         Ok(match repr {
             RpcReplyRepr::Append(response) => Self::Append(match response {
-                AppendResponseRepr::Success => AppendEntriesResponse::Success,
-                AppendResponseRepr::PartialSuccess(matched) => AppendEntriesResponse::PartialSuccess(log_id(matched)?),
-                AppendResponseRepr::Conflict => AppendEntriesResponse::Conflict,
-                AppendResponseRepr::HigherVote(vote) => AppendEntriesResponse::HigherVote(Vote::from_repr(vote)?),
+                AppendResponseRepr::Success => AppendResponse::Success,
+                AppendResponseRepr::PartialSuccess(matched) => AppendResponse::PartialSuccess(log_id(matched)?),
+                AppendResponseRepr::Conflict => AppendResponse::Conflict,
+                AppendResponseRepr::HigherVote(vote) => AppendResponse::HigherVote(Vote::from_repr(vote)?),
             }),
             RpcReplyRepr::Vote(vote) => Self::Vote(vote_response(vote)?),
             RpcReplyRepr::PreVote(vote) => Self::PreVote(vote_response(vote)?),
@@ -234,7 +234,7 @@ mod tests {
         let vote = Vote::new_committed(700, 300);
         let (prev_log_id, leader_commit) = (Some(log_id(1, 1, 0)), None);
         let mut transferred = VoteRequest::new(vote, None);
-        transferred.leadership_transfer = true;
+        transferred.leadership_transfer_from = Some(vote);
         vec![
             Rpc::Append(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit }),
             Rpc::Vote(VoteRequest::new(Vote::new(7, 2), Some(log_id(3, 300, 200)))),
@@ -250,10 +250,10 @@ mod tests {
         let changed = TransferLeaderError::VoteChanged { expected: vote, actual: Vote::new_committed(8, 1) };
         let behind = TransferLeaderError::LogNotFlushed { expected: Some(at), actual: None };
         vec![
-            RpcReply::Append(AppendEntriesResponse::Success),
-            RpcReply::Append(AppendEntriesResponse::PartialSuccess(Some(at))),
-            RpcReply::Append(AppendEntriesResponse::Conflict),
-            RpcReply::Append(AppendEntriesResponse::HigherVote(vote)),
+            RpcReply::Append(AppendResponse::Success),
+            RpcReply::Append(AppendResponse::PartialSuccess(Some(at))),
+            RpcReply::Append(AppendResponse::Conflict),
+            RpcReply::Append(AppendResponse::HigherVote(vote)),
             RpcReply::Vote(VoteResponse::new(vote, Some(at), true)),
             RpcReply::PreVote(VoteResponse::new(vote, None, false)),
             RpcReply::Transfer(Ok(())),

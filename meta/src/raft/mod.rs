@@ -4,6 +4,7 @@
 //! commands. Invariant: an acknowledged command is on disk on a quorum, and every node applies it once, in the same
 //! order.
 
+mod append_response;
 pub mod channel_cache;
 pub mod core;
 mod database;
@@ -47,6 +48,12 @@ pub use self::{
 };
 #[doc(hidden)]
 pub use crate::compat::raft::*;
+
+/// Unstable: not covered by the compatibility promise.
+#[doc(hidden)]
+pub mod internal {
+    pub use super::append_response::AppendResponse;
+}
 
 /// Asserts that `bytes` equals a golden file, and returns the file. With `FOREBAY_WRITE_GOLDEN` set, a missing file is
 /// created. An existing file is never replaced, because every format once written must stay readable.

@@ -14,13 +14,14 @@ use openraft::{
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
     network::RPCOption,
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+        AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
         TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
 use tokio::{sync::mpsc, time};
 
 use super::{
+    append_response::{AppendResponse, Span},
     snapshot_files::SnapshotFiles,
     types::{CommandBytes, LogIdOf, NodeId, ReplyBytes, Types, Vote},
 };
@@ -67,7 +68,7 @@ pub enum Request {
 /// The reply to the [`Rpc`] of the same name.
 #[derive(Clone, Debug)]
 pub enum RpcReply {
-    Append(AppendEntriesResponse<Types>),
+    Append(AppendResponse),
     Vote(VoteResponse<Types>),
     PreVote(VoteResponse<Types>),
     Transfer(Result<(), TransferLeaderError<Types>>),
@@ -196,9 +197,10 @@ impl RaftNetworkV2<Types> for PeerClient {
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
+        let span = Span::of(&rpc);
         match self.call(Rpc::Append(rpc), &option).await? {
-            RpcReply::Append(response) => Ok(response),
+            RpcReply::Append(response) => span.result(response).ok_or_else(mismatched_response),
             _ => Err(mismatched_response()),
         }
     }

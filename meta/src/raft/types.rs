@@ -6,7 +6,6 @@ use std::fmt;
 
 use bytes::Bytes;
 use openraft::{BasicNode, LogId, type_config::alias};
-use openraft_rt_tokio::TokioRuntime;
 use serde::{Deserialize, Serialize};
 
 /// A command encoded by the core. The log and the transport treat it as opaque.
@@ -37,7 +36,6 @@ openraft::declare_raft_types!(
         R = ReplyBytes,
         NodeId = u64,
         Node = BasicNode,
-        AsyncRuntime = TokioRuntime,
 );
 
 /// A node's permanent ID. It is never reused, even if the node loses its log.
