@@ -1,4 +1,7 @@
 //! Gives the crate the commit that it is built from, as `FOREBAY_COMMIT`. The variable of that name overrides Git.
+//!
+//! Only a release build follows new commits. Any other keeps the commit of its first build, because each commit would
+//! rebuild this crate and all that depend on it.
 
 use std::{path::Path, process::Command};
 
@@ -10,6 +13,13 @@ fn git(arguments: &[&str]) -> Option<String> {
 fn commit_of_checkout() -> Option<String> {
     // An unpacked archive may lie inside another project's checkout.
     git(&["ls-files", "--error-unmatch", "build.rs"])?;
+    if std::env::var("PROFILE").is_ok_and(|profile| profile == "release") {
+        watch_head();
+    }
+    git(&["rev-parse", "--short=10", "HEAD"])
+}
+
+fn watch_head() {
     let branch = git(&["symbolic-ref", "HEAD"]).unwrap_or_else(|| "HEAD".into());
     for name in ["HEAD", "logs/HEAD", &branch] {
         // Cargo would rebuild every time if a file were missing, as that of a packed branch is.
@@ -17,7 +27,6 @@ fn commit_of_checkout() -> Option<String> {
             println!("cargo::rerun-if-changed={path}");
         }
     }
-    git(&["rev-parse", "--short=10", "HEAD"])
 }
 
 fn main() {
