@@ -17,6 +17,8 @@ from pathlib import Path
 POOL = Path("/tmp/content")
 BLOCK_BYTES = 4096
 VARIANTS = 3
+# A summary quotes data up to this size.
+MAX_QUOTED_BYTES = 80
 # Inputs have old times, which differ by tag, so that a copy that preserves them can be told from one that does not.
 FIRST_MTIME = 1_500_000_000
 
@@ -43,7 +45,8 @@ def summarize(data: bytes) -> str:
     """Returns the size, a checksum, and the first runs of blocks by their tag, with 0 for zeros."""
     runs = islice(groupby(data[::BLOCK_BYTES].replace(b"\0", b"0")), 8)
     blocks = " ".join(f"{ascii(chr(tag))[1:-1]}*{len(list(run))}" for tag, run in runs)
-    return f"{len(data)} bytes [{blocks}] crc {zlib.crc32(data):08x}"
+    quoted = f" {repr(data)[1:]}" if len(data) <= MAX_QUOTED_BYTES else ""
+    return f"{len(data)} bytes [{blocks}] crc {zlib.crc32(data):08x}{quoted}"
 
 
 def size_of(summary: str) -> int | None:

@@ -6,6 +6,7 @@ A request and its reply are one line of JSON each. The service listens only in t
 import json
 import os
 import socket
+import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -43,10 +44,11 @@ def unexport(volume: Volume) -> str:
 
 
 class Filer:
-    """The client guest's connection to the service. One thread uses it at a time."""
+    """The client guest's connection to the service."""
 
     def __init__(self, address: str) -> None:
         self._stream = socket.create_connection((address, PORT), REQUEST_LIMIT_SECONDS).makefile("rw")
+        self._lock = threading.Lock()
 
     def create_volume(self, volume: Volume, sequences: list[Sequence]) -> None:
         root = f"{FILER_ROOT}/{volume.name}"
@@ -75,9 +77,10 @@ class Filer:
         self._call("idle")
 
     def _call(self, *request: object) -> Any:
-        print(json.dumps(request), file=self._stream, flush=True)
         try:
-            reply = json.loads(self._stream.readline())
+            with self._lock:
+                print(json.dumps(request), file=self._stream, flush=True)
+                reply = json.loads(self._stream.readline())
         except TimeoutError:
             raise RuntimeError(f"the filer did not answer {request} within {REQUEST_LIMIT_SECONDS} s") from None
         if "error" in reply:

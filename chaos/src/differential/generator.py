@@ -1,14 +1,17 @@
 """Derives a whole script from a seed.
 
-A sequence has several rounds. In each, clients may work in the tree and look at it, the filer publishes something, and
-clients look again: at once, when the change is 2 s old, and after the attribute timeout if that is short.
+The paced sequences come from paced_generator.py, and run after the timed ones that this module writes.
+
+A timed sequence has several rounds. In each, clients may work in the tree and look at it, the filer publishes
+something, and clients look again: at once, when the change is 2 s old, and after the attribute timeout if it is short.
 """
 
 from random import Random
 
 import filer
-from operations import ANY, MEMBERS, TREE, Subject
-from script import FILER, NOBODY, OTHER_USER, OWNER, TEAM, TEAM_MEMBER, VERSIONS, Script, Sequence, Step
+import paced_generator
+from operations import ANY, MEMBERS, NAMES, TREE, Subject
+from script import FILER, NFS4_CLIENTS, NOBODY, OTHER_USER, OWNER, TEAM, TEAM_MEMBER, VERSIONS, Script, Sequence, Step
 from settings import (
     CACHED,
     DIRECT,
@@ -39,17 +42,6 @@ THEMES = (
     (ANY, ANY),
 )
 EMULATED_SEQUENCES = 3
-NAMES = (b"wood.tex",) * 6 + (
-    b"two words",
-    b"-dash",
-    b"caf\xe9",
-    "Ünï-木".encode(),
-    b"a\nb",
-    b"*?'\"\\",
-    b"n" * 255,
-    b".x",
-)
-NFS4_CLIENTS = ("old-4.2", "old-4.1")
 
 
 def generate(seed: int) -> Script:
@@ -69,6 +61,7 @@ def generate(seed: int) -> Script:
         else:
             author.write_event(event, len(sequences))
         sequences.append(author.finish(len(sequences)))
+    sequences += paced_generator.generate(seed, kernel, len(sequences), LAST_PHASE + 1)
     return Script(kernel, tuple(sequences))
 
 

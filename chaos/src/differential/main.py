@@ -1,17 +1,18 @@
 """The entry point of the differential test's parts. mod.rs calls it on the host and in both guests.
 
-generate SEED                              print a script
-shrink SCRIPT                              print a script of shorter variants
-plan SCRIPT FILER                          print as JSON the kernel and the exports that a script needs
-filer ADDRESS                              serve a client guest's requests
-client SCRIPT FILER SPARE NODE CLUSTER...  run a script; the exit status is DIFFERENT if it finds a difference
+generate SEED                     print a script
+shrink SCRIPT                     print a script of shorter variants
+plan SCRIPT FILER NODES           print as JSON the kernel and the exports that a script needs
+filer ADDRESS                     serve a client guest's requests
+client SCRIPT FILER SPARE NODES   run a script; the exit status is DIFFERENT if it finds a difference
+
+NODES are the addresses STANDALONE TIER CLUSTER...
 """
 
 import ctypes
 import json
 import os
 import sys
-import time
 from collections import Counter
 from pathlib import Path
 
@@ -20,8 +21,10 @@ import filer
 import generator
 import report
 import shrink
-from mounts import Addresses, Mounts
+from host import Host
+from mounts import Mounts
 from script import Script, parse
+from settings import Addresses
 
 # Python itself exits with 1 after an exception.
 DIFFERENT = 3
@@ -35,12 +38,12 @@ def main(arguments: list[str]) -> int:
             print(generator.generate(int(seed)), end="")
         case ["shrink", path]:
             print(shrink.variants(_read(path)), end="")
-        case ["plan", path, address]:
-            print(json.dumps(_plan(_read(path), address)))
+        case ["plan", path, address, standalone, tier, *cluster]:
+            print(json.dumps(_plan(_read(path), Addresses(address, standalone, tier, cluster))))
         case ["filer", address]:
             filer.serve(address)
-        case ["client", path, address, spare, standalone, *cluster]:
-            return _run(_read(path), Addresses(address, standalone, cluster, spare))
+        case ["client", path, address, spare, standalone, tier, *cluster]:
+            return _run(_read(path), Addresses(address, standalone, tier, cluster), spare)
         case _:
             sys.exit(__doc__)
     return 0
@@ -57,15 +60,16 @@ def _read(path: str) -> Script:
     return parse(Path(path).read_text())
 
 
-def _plan(script: Script, address: str) -> dict[str, object]:
+def _plan(script: Script, addresses: Addresses) -> dict[str, object]:
     def exports(nodes: int) -> list[str]:
-        return [export for volume in script.volumes if volume.nodes == nodes for export in volume.exports(address)]
+        return [each for volume in script.volumes if volume.nodes == nodes for each in volume.exports(addresses.filer)]
 
-    return {"kernel": script.kernel, "standalone": exports(1), "cluster": exports(3)}
+    tier = [volume.tier_export(addresses.first_node(volume)) for volume in script.volumes if volume.tier]
+    return {"kernel": script.kernel, "standalone": exports(1), "cluster": exports(3), "tier": tier}
 
 
-def _run(script: Script, addresses: Addresses) -> int:
-    runs = executor.execute(script, filer.Filer(addresses.filer), Mounts(addresses), _wait_for_nodes)
+def _run(script: Script, addresses: Addresses, spare: str) -> int:
+    runs = executor.execute(script, filer.Filer(addresses.filer), Mounts(addresses, spare), Host())
     failures = [run.failure for run in runs if run.failure]
     counts = sum((run.counts for run in runs), Counter[str]())
     print("MARK report", report.describe(script, failures, counts), sep="\n", flush=True)
@@ -74,12 +78,6 @@ def _run(script: Script, addresses: Addresses) -> int:
     if missing := report.missing_coverage(script, counts):
         sys.exit(f"the run compared no {', no '.join(missing)}")
     return 0
-
-
-def _wait_for_nodes() -> None:
-    print("MARK prepared", flush=True)
-    while not os.path.exists("/run/lab/serving"):
-        time.sleep(0.05)
 
 
 if __name__ == "__main__":

@@ -29,22 +29,29 @@ use crate::{
     },
 };
 
-const SOURCES: [(&str, &str); 15] = [
+const SOURCES: [(&str, &str); 22] = [
     ("content.py", include_str!("content.py")),
     ("executor.py", include_str!("executor.py")),
     ("facts.py", include_str!("facts.py")),
     ("filer.py", include_str!("filer.py")),
     ("generator.py", include_str!("generator.py")),
+    ("host.py", include_str!("host.py")),
     ("main.py", include_str!("main.py")),
     ("mounts.py", include_str!("mounts.py")),
+    ("open_files.py", include_str!("open_files.py")),
     ("operations.py", include_str!("operations.py")),
     ("oracle.py", include_str!("oracle.py")),
+    ("paced_generator.py", include_str!("paced_generator.py")),
+    ("paced_oracle.py", include_str!("paced_oracle.py")),
+    ("paced_run.py", include_str!("paced_run.py")),
     ("probes.py", include_str!("probes.py")),
     ("report.py", include_str!("report.py")),
+    ("run.py", include_str!("run.py")),
     ("script.py", include_str!("script.py")),
     ("settings.py", include_str!("settings.py")),
     ("shell.py", include_str!("shell.py")),
     ("shrink.py", include_str!("shrink.py")),
+    ("timed_run.py", include_str!("timed_run.py")),
 ];
 const FILER: &str = include_str!("filer.sh");
 const CLIENT: &str = "python3 -B /run/lab/main.py client /run/lab/sequences $ADDRESSES\n";
@@ -75,13 +82,14 @@ pub struct Report {
     pub text: String,
 }
 
-/// What a script needs of the lab.
+/// What a script needs of the lab: a kernel, and the exports of each kind of node.
 #[derive(Debug, Deserialize)]
 struct Plan {
     kernel: String,
-    /// The exports of the standalone node, and those of the cluster.
     standalone: Vec<String>,
     cluster: Vec<String>,
+    /// The exports of a node whose sources are the other nodes.
+    tier: Vec<String>,
 }
 
 /// Runs the test against `binary`, by default the `forebay` of the same build. Unless it passes, the nodes' logs are
@@ -99,11 +107,13 @@ pub fn run(work: &Work, binary: Option<&Path>, logs: Option<&Path>) -> Result<Re
     // The filer must outlast a client on an emulated machine.
     let mut filer =
         guest(FILER).file_server().processor(processor).memory_mb(1536).limit(RUN_TIMEOUT * 5).boot(&net)?;
-    let plan = python(dir.path(), &["plan", "sequences", &filer.address().to_string()])?;
+    let (filer_address, node_addresses) = (filer.address().to_string(), nodes::addresses());
+    let arguments = ["plan", "sequences", &filer_address].into_iter().chain(node_addresses.iter().map(String::as_str));
+    let plan = python(dir.path(), &arguments.collect::<Vec<_>>())?;
     let plan: Plan = serde_json::from_str(&plan).context("reading the plan")?;
     filer.wait_for("MARK serving")?;
 
-    let addresses = format!("{} {SPARE_ADDRESS} {}", filer.address(), nodes::addresses().join(" "));
+    let addresses = format!("{filer_address} {SPARE_ADDRESS} {}", node_addresses.join(" "));
     let mut client = guest(CLIENT).file("sequences", &script).variable("ADDRESSES", addresses).memory_mb(768);
     match plan.kernel.as_str() {
         "6.1" => {}
@@ -114,7 +124,7 @@ pub fn run(work: &Work, binary: Option<&Path>, logs: Option<&Path>) -> Result<Re
     client.wait_for("MARK prepared")?;
 
     let mut nodes = Nodes::new(&net, &binary, dir.path());
-    let result = nodes.start(&plan.standalone, &plan.cluster).and_then(|()| conduct(client, &mut nodes));
+    let result = nodes.start(&plan).and_then(|()| conduct(client, &mut nodes));
     if let Some(logs) = logs.filter(|_| !result.as_ref().is_ok_and(|report| !report.has_differences)) {
         nodes.save_logs(logs)?;
     }
@@ -124,10 +134,16 @@ pub fn run(work: &Work, binary: Option<&Path>, logs: Option<&Path>) -> Result<Re
 /// Lets the client guest work, and returns its report.
 fn conduct(mut client: Guest<'_>, nodes: &mut Nodes<'_>) -> Result<Report> {
     client.signal("serving")?;
-    let started = Instant::now();
+    let (started, mut served) = (Instant::now(), 0);
     while !client.has_ended() && started.elapsed() < RUN_TIMEOUT {
         ensure!(!INTERRUPTED.load(Ordering::Relaxed), "interrupted");
         nodes.check_running()?;
+        let console = client.console();
+        let lines = console.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
+        for request in lines.filter_map(|line| line.strip_prefix("MARK request ")).skip(served) {
+            serve(request, &client, nodes).with_context(|| format!("the client guest's request {request:?}"))?;
+            served += 1;
+        }
         std::thread::sleep(POLL_INTERVAL);
     }
     let outcome = client.wait()?;
@@ -135,6 +151,17 @@ fn conduct(mut client: Guest<'_>, nodes: &mut Nodes<'_>) -> Result<Report> {
         (0 | DIFFERENT, Some((_, text))) => Ok(Report { has_differences: outcome.status != 0, text: text.to_owned() }),
         (status, _) => bail!("the client guest ended with status {status}:\n{}", outcome.output),
     }
+}
+
+/// Does what an operator would, for the client guest.
+fn serve(request: &str, client: &Guest<'_>, nodes: &mut Nodes<'_>) -> Result<()> {
+    let (number, action) = request.split_once(' ').context("no action")?;
+    match action.split(' ').collect::<Vec<_>>()[..] {
+        ["refresh", node, path] => nodes.refresh(node.parse()?, path)?,
+        ["drain", node] => nodes.restart(node.parse()?)?,
+        _ => bail!("expected refresh or drain"),
+    }
+    client.signal(&format!("done-{number}"))
 }
 
 /// Puts the Python files and the script, as `sequences`, into `dir`. Returns the script.

@@ -6,7 +6,8 @@
     reference-VERSION   mounts only the filer, and caches neither attributes nor names.
 
 A server takes each minor version for another client. The new clients also have a network namespace of their own,
-because Linux would otherwise give them the old clients' sessions.
+because Linux would otherwise give them the old clients' sessions. It has no status monitor, so the locks of `new-3` are
+local.
 """
 
 import ctypes
@@ -14,27 +15,24 @@ import os
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 
 import shell
 from filer import MOUNT_PORT
 from script import VERSIONS
-from settings import CACHED, DIRECT, FILER_ROOT, Volume
+from settings import CACHED, DIRECT, FILER_ROOT, NFS_PORT, Addresses, Volume
 
-NFS_PORT = 2049
+# The directories below which the new clients mount start with this.
+NEW_MOUNTS = "/mnt/new-"
 _CACHING = {"old": ",actimeo=0", "new": "", "reference": ",actimeo=0,lookupcache=none"}
+# The status monitor must not wait for a name server.
+_START_LOCK_DAEMONS = (
+    "echo 'hosts: files' >/tmp/nsswitch.conf; mount --bind /tmp/nsswitch.conf /etc/nsswitch.conf; "
+    "mount -t tmpfs tmpfs /var/lib/nfs; mkdir -p /var/lib/nfs/sm /var/lib/nfs/sm.bak /run/rpcbind; "
+    "rpcbind; rpc.statd --no-notify"
+)
 _CLONE_NEWUTS, _CLONE_NEWNET = 0x04000000, 0x40000000
 
 _libc = ctypes.CDLL(None, use_errno=True)
-
-
-@dataclass(frozen=True)
-class Addresses:
-    filer: str
-    standalone: str
-    cluster: list[str]
-    # An unused address of the same /24 network.
-    new_clients: str
 
 
 class MountError(Exception):
@@ -44,15 +42,17 @@ class MountError(Exception):
 class Mounts:
     """Mounts each volume when a client first uses it."""
 
-    def __init__(self, addresses: Addresses) -> None:
-        self._addresses = addresses
+    def __init__(self, addresses: Addresses, spare: str) -> None:
+        """`spare` is an unused address of the guest's /24 network, which the new clients get."""
+        self.addresses = addresses
         self._phase = 0
         self._mounted: set[str] = set()
         self._locks: dict[str, threading.Lock] = {}
         shell.check(
             "modprobe -d /run/kmod ipvlan; ip netns add new; ip link add new0 link eth0 netns new type ipvlan mode l2; "
-            f"ip -n new address add {addresses.new_clients}/24 dev new0; ip -n new link set new0 up"
+            f"ip -n new address add {spare}/24 dev new0; ip -n new link set new0 up"
         )
+        shell.check(_START_LOCK_DAEMONS)
 
     def root(self, client: str, volume: Volume, tree: str) -> str:
         """Returns the directory in which a client sees one of a volume's trees. Raises `MountError`."""
@@ -66,10 +66,20 @@ class Mounts:
                 self._mounted.add(point)
         return point if is_alias else f"{point}/{tree}"
 
+    def node(self, client: str, volume: Volume) -> str:
+        """Returns the address at which a client mounts a volume's export."""
+        if volume.tier:
+            return self.addresses.tier
+        if volume.nodes == 1:
+            return self.addresses.standalone
+        age, version = client.split("-")
+        turn = VERSIONS.index(version) + (self._phase if age == "new" else 0)
+        return self.addresses.cluster[turn % len(self.addresses.cluster)]
+
     def start_phase(self, phase: int) -> None:
         """Unmounts the new clients of the previous phase."""
         self._phase = phase
-        for point in [point for point in self._mounted if point.startswith("/mnt/new-")]:
+        for point in [point for point in self._mounted if point.startswith(NEW_MOUNTS)]:
             _check(_libc.umount(point.encode()), f"unmounting {point}")
             self._mounted.remove(point)
 
@@ -77,15 +87,14 @@ class Mounts:
         age, version = client.split("-")
         path, mount_port = f"/{volume.name}{'-alias' if is_alias else ''}", NFS_PORT
         if tree == DIRECT:
-            server, mount_port = self._addresses.filer, MOUNT_PORT
+            server, mount_port = self.addresses.filer, MOUNT_PORT
             path = FILER_ROOT + path if version == "3" else path
-        elif volume.nodes == 1:
-            server = self._addresses.standalone
         else:
-            turn = VERSIONS.index(version) + (self._phase if age == "new" else 0)
-            server = self._addresses.cluster[turn % len(self._addresses.cluster)]
+            server = self.node(client, volume)
         options = f"vers={version},addr={server},proto=tcp,port={NFS_PORT},hard,nosharecache{_CACHING[age]}"
-        options += f",nolock,mountproto=tcp,mountport={mount_port}" if version == "3" else ",clientaddr=0.0.0.0"
+        options += f",mountproto=tcp,mountport={mount_port}" if version == "3" else ",clientaddr=0.0.0.0"
+        if client == "new-3":
+            options += ",nolock"
         if volume.ignores_case:
             # Linux does not know that two spellings are one name, and would keep the one that it did not change.
             options += ",lookupcache=none"

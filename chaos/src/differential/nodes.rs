@@ -1,17 +1,20 @@
-//! The nodes of a differential run: a standalone node and a cluster of three, side by side in front of one filer.
+//! The nodes of a differential run: a standalone node and a cluster of three, side by side in front of one filer, and a
+//! second tier in front of those.
 
 use std::{
     fs,
     net::{Ipv4Addr, SocketAddr},
     path::Path,
+    process::Command,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
 use forebay_fixtures::process::Process;
 
+use super::Plan;
 use crate::lab::{
-    in_namespace,
+    self, in_namespace,
     namespace::{Bridge, Namespace},
     net::{BRIDGE, Net},
 };
@@ -19,14 +22,15 @@ use crate::lab::{
 /// The last bytes of the nodes' addresses, outside the range that [`Net`] gives to guests.
 const STANDALONE: u8 = 2;
 const CLUSTER: [u8; 3] = [3, 4, 5];
+const TIER: u8 = 6;
 const ADMIN_PORT: u16 = 9049;
 const CONTROL_PORT: u16 = 2051;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The standalone node's address, followed by the cluster's.
+/// The addresses of the standalone node, the second tier and the cluster.
 pub(super) fn addresses() -> Vec<String> {
-    [STANDALONE].into_iter().chain(CLUSTER).map(|host| address(host).to_string()).collect()
+    [STANDALONE, TIER].into_iter().chain(CLUSTER).map(|host| address(host).to_string()).collect()
 }
 
 fn address(host: u8) -> Ipv4Addr {
@@ -36,8 +40,9 @@ fn address(host: u8) -> Ipv4Addr {
 /// A process on its own emulated host. It is killed on drop.
 struct Node {
     child: Process,
+    command: Command,
     host: u8,
-    _namespace: Namespace,
+    namespace: Namespace,
 }
 
 pub(super) struct Nodes<'run> {
@@ -54,7 +59,7 @@ impl<'run> Nodes<'run> {
     }
 
     /// Starts the nodes that have exports, and waits until all serve and the cluster's ring is complete.
-    pub(super) fn start(&mut self, standalone: &[String], cluster: &[String]) -> Result<()> {
+    pub(super) fn start(&mut self, Plan { standalone, cluster, tier, .. }: &Plan) -> Result<()> {
         if !standalone.is_empty() {
             self.spawn(STANDALONE, standalone, &[])?;
         }
@@ -66,6 +71,7 @@ impl<'run> Nodes<'run> {
                 let arguments = [
                     "--cluster=differential".to_owned(),
                     format!("--bootstrap-expect={}", CLUSTER.len()),
+                    "--drain-seconds=10".to_owned(),
                     format!("--join={seeds}"),
                     format!("--token-file={}", token.display()),
                     format!("--control={}:{CONTROL_PORT}", address(host)),
@@ -74,6 +80,37 @@ impl<'run> Nodes<'run> {
                 self.spawn(host, cluster, &arguments)?;
             }
         }
+        self.wait_until_ready()?;
+        if !tier.is_empty() {
+            self.spawn(TIER, tier, &[])?;
+        }
+        self.wait_until_ready()
+    }
+
+    pub(super) fn refresh(&self, node: Ipv4Addr, path: &str) -> Result<()> {
+        let admin = format!("--admin={node}:{ADMIN_PORT}");
+        lab::run(
+            in_namespace(self.running[self.position(node)?].namespace.name(), self.binary)
+                .args(["refresh", path, &admin]),
+        )
+        .map(drop)
+    }
+
+    /// Drains a node with SIGTERM, and starts it again.
+    pub(super) fn restart(&mut self, node: Ipv4Addr) -> Result<()> {
+        let index = self.position(node)?;
+        let node = &mut self.running[index];
+        let status = node.child.terminate();
+        ensure!(status.success(), "the drain ended with {status}; its log:\n{}", node.child.log());
+        node.child = Process::spawn(&mut node.command, &self.dir.join(log_name(node.host)))?;
+        self.wait_until_ready()
+    }
+
+    fn position(&self, node: Ipv4Addr) -> Result<usize> {
+        self.running.iter().position(|running| address(running.host) == node).context("no such node")
+    }
+
+    fn wait_until_ready(&mut self) -> Result<()> {
         let started = Instant::now();
         while !self.running.iter().all(|node| self.is_ready(node.host)) {
             self.check_running()?;
@@ -112,7 +149,7 @@ impl<'run> Nodes<'run> {
         command.arg("--cache").arg(self.dir.join(format!("cache-{host}")));
         command.args(exports.iter().map(|export| format!("--export={export}")));
         let child = Process::spawn(&mut command, &self.dir.join(log_name(host)))?;
-        self.running.push(Node { child, host, _namespace: namespace });
+        self.running.push(Node { child, command, host, namespace });
         Ok(())
     }
 
@@ -120,7 +157,8 @@ impl<'run> Nodes<'run> {
         let admin = SocketAddr::from((address(host), ADMIN_PORT));
         let whole_ring = format!("\"ring_members\":{}", CLUSTER.len());
         self.net.get(admin, "/healthz").is_ok()
-            && (host == STANDALONE || self.net.get(admin, "/status").is_ok_and(|status| status.contains(&whole_ring)))
+            && (!CLUSTER.contains(&host)
+                || self.net.get(admin, "/status").is_ok_and(|status| status.contains(&whole_ring)))
     }
 }
 

@@ -22,6 +22,16 @@ MODES = ("600", "640", "644", "664", "666", "755", "444", "2775")
 # Times that NFSv3 can carry, and those that only NFSv4 can.
 TIMES = ("0", "1.000000001", "946684799.999999999", "2147483648", "4102444800.5")
 NFS4_TIMES = ("-1", "-86400.25", "8589934592")
+NAMES = (b"wood.tex",) * 6 + (
+    b"two words",
+    b"-dash",
+    b"caf\xe9",
+    "Ünï-木".encode(),
+    b"a\nb",
+    b"*?'\"\\",
+    b"n" * 255,
+    b".x",
+)
 TREE = "env"
 # Files that every release has.
 MEMBERS = ("m0.py", "lib/pkg/deep.py", "lib/big.so")

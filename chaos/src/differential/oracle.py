@@ -6,15 +6,15 @@ is the old or the new version as a whole, and a name that existed throughout is 
 
 from dataclasses import dataclass, field
 
-from content import BLOCK_BYTES, size_of
+from content import size_of
 from facts import Facts
 from probes import OPENS
 from script import Step
 from settings import Volume
 
 ABSENT = "(nothing)"
-# "At once if the change is more than 1 s old", and 1 s more for a file that was just written through the cache.
-OPEN_SECONDS = 2
+# The one-second rule: a validation serves for that long. The other second is a margin.
+RECENT_SECONDS = 2
 # "An out-of-band change recalls it within the attribute timeout plus 4 s."
 RECALL_SECONDS = 4
 # "A change in the middle of a node's request" is visible "after the attribute timeout plus 3 s".
@@ -22,8 +22,8 @@ RACE_SECONDS = 3
 # NFSv3 clients can "get mixed data from a file that they open up to 1 s after it was overwritten".
 NFS3_OPEN_SECONDS = 1
 CHUNK_BYTES = 1 << 20
-# A larger file stays open at the source while it is delegated (docs/caching.md).
-MAX_UNPINNED_BYTES = 256 << 10
+# Under `read-mostly`, the one-second rule applies to the opens of larger files.
+MAX_SMALL_FILE_BYTES = 256 << 10
 _MISSING = "No such file or directory"
 # What tools print if a name is gone, or a file has other attributes, when they come back to it. If that costs the copy
 # a file that existed throughout, the fact about that file differs.
@@ -55,16 +55,21 @@ class Change:
         timeout = volume.max_timeout + (RECALL_SECONDS if may_be_delegated else 0)
         if self.is_raced:
             return self.ended + timeout + RACE_SECONDS
-        if step and volume.effective_policy == "close-to-open" and not may_be_delegated:
-            # The verb says only what the command was meant to do.
-            was_missing = any(
-                value == "ENOENT" or _MISSING in key for key, value in self.before[probe_of(step)].items()
-            )
-            if self.verb == "rewrite" and not was_missing and step.verb in OPENS:
-                return self.ended + min(timeout, OPEN_SECONDS)
-            # An old client may remember that the name was missing, for as long as the directory seems unchanged.
-            if self.verb == "create" and was_missing and step.verb in (*OPENS, "stat") and step.is_by_new_client:
-                return self.ended
+        # The attributes of a directory do not show what happens to the export, or what is mounted on it.
+        if step is None or self.verb == "volume":
+            return self.ended + timeout
+        before = self.before[probe_of(step)]
+        is_default = volume.effective_policy == "close-to-open" and not may_be_delegated
+        # The verb says only what the command was meant to do.
+        was_missing = any(value == "ENOENT" or _MISSING in key for key, value in before.items())
+        is_new_name = was_missing and step.verb in (*OPENS, "stat")
+        # An old client may remember that the name was missing, for as long as the directory seems unchanged.
+        if is_default and is_new_name and self.verb == "create" and step.is_by_new_client:
+            return self.ended
+        was_large = (size_of(before.get("data .", "")) or 0) > MAX_SMALL_FILE_BYTES
+        # All clients have write access, so their names follow the one-second rule under `read-mostly` too.
+        if step.verb == "ls" or is_new_name or (step.verb in OPENS and (is_default or was_large)):
+            return self.ended + min(timeout, RECENT_SECONDS)
         return self.ended + timeout
 
 
@@ -137,9 +142,3 @@ class Read:
             return True
         may_be_wholly_cached = self.follows_whole_read or min(old_sizes) <= CHUNK_BYTES
         return may_be_wholly_cached and self.is_change_known
-
-
-def may_lose_open_file(volume: Volume, rest: str) -> bool:
-    """Whether an open file of which `rest` is unread may be gone with its last name."""
-    size = size_of(rest)
-    return volume.has_delegations and size is not None and size + BLOCK_BYTES <= MAX_UNPINNED_BYTES

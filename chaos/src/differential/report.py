@@ -2,12 +2,13 @@
 
 from collections import Counter
 
-from executor import Failure
+from run import Failure
 from script import Script
 
 MAX_DIFFERENCES = 4
 # What a generated script must have compared to count as passed.
 REQUIRED = ("exact facts", "facts within a timeout", "mutations", "out-of-band changes", "final trees")
+REQUIRED_IF_PACED = ("paced changes", "paced looks")
 
 
 def describe(script: Script, failures: list[Failure], counts: Counter[str]) -> str:
@@ -20,7 +21,10 @@ def describe(script: Script, failures: list[Failure], counts: Counter[str]) -> s
 
 def missing_coverage(script: Script, counts: Counter[str]) -> list[str]:
     """Returns what the run should have compared and did not. A single sequence owes only its final trees."""
-    required = REQUIRED if len(script.volumes) > 1 else ("final trees",)
+    kinds = {sequence.is_paced for sequence in script.sequences}
+    required: tuple[str, ...] = ("final trees",)
+    if len(script.volumes) > 1:
+        required = REQUIRED * (False in kinds) + REQUIRED_IF_PACED * (True in kinds)
     return [kind for kind in required if not counts[kind]]
 
 

@@ -14,17 +14,24 @@ TEAM = 3001
 GROUPS = {0: 0, OWNER: OWNER, TEAM_MEMBER: TEAM, OTHER_USER: OTHER_USER}
 VERSIONS = ("4.2", "4.1", "3")
 PROBES = tuple("read head tail stat access getfattr getfacl nfs4_getfacl ls ls-lR cp cp-r rsync tar".split())
-_CLIENT_VERBS = (*PROBES, "sh", "refused", "hold", "resume", "lock", "close", "try-mount")
-_VERBS: dict[str, tuple[str, ...]] = {
+DESCRIPTOR_VERBS = ("hold", "resume", "lock", "keep", "update", "enter", "put")
+CLIENTS = tuple(f"{age}-{version}" for age in ("old", "new") for version in VERSIONS)
+NFS4_CLIENTS = ("old-4.2", "old-4.1")
+_TIMED_VERBS: dict[str, tuple[str, ...]] = {
     FILER: ("rewrite", "create", "publish", "volume", "access-change"),
     NOBODY: ("age", "settle"),
-    **{f"{age}-{version}": _CLIENT_VERBS for age in ("old", "new") for version in VERSIONS},
+    **dict.fromkeys(CLIENTS, (*PROBES, "sh", "refused", "hold", "resume", "lock", "close", "try-mount")),
+}
+_PACED_VERBS: dict[str, tuple[str, ...]] = {
+    FILER: ("sh",),
+    NOBODY: ("refresh", "expire", "drain"),
+    **dict.fromkeys(CLIENTS, ("read", "head", "ls", "sh", *DESCRIPTOR_VERBS, "close")),
 }
 
 
 @dataclass(frozen=True)
 class Step:
-    """One action, which is carried out on both trees."""
+    """One action, which is carried out on each tree."""
 
     phase: int
     # `FILER`, `NOBODY`, or a client such as `old-4.2` or `new-3`.
@@ -55,6 +62,8 @@ class Sequence:
     # The file name that `$F` stands for. `$G` is the same name in the other case.
     name: bytes
     steps: tuple[Step, ...]
+    # A paced sequence leaves `Volume.pace` after each change, and must be exact. Any other is called timed.
+    is_paced: bool = False
 
     def until(self, index: int) -> "Sequence":
         """Returns the sequence without the steps after the one at `index`."""
@@ -75,7 +84,8 @@ class Script:
     def __str__(self) -> str:
         lines = [f"kernel {self.kernel}", *map(_format_volume, self.volumes)]
         for sequence in self.sequences:
-            lines.append(f"sequence {sequence.number} {sequence.volume.name} {quote_from_bytes(sequence.name)}")
+            kind = "paced" if sequence.is_paced else "sequence"
+            lines.append(f"{kind} {sequence.number} {sequence.volume.name} {quote_from_bytes(sequence.name)}")
             lines.extend(map(str, sequence.steps))
         return "\n".join(lines) + "\n"
 
@@ -94,12 +104,16 @@ def parse(text: str) -> Script:
                     kernel = version
                 case ["volume", name, *settings]:
                     volumes[name] = _parse_volume(name, settings)
-                case ["sequence", number, volume, name]:
-                    sequences.append(Sequence(int(number), volumes[volume], unquote_to_bytes(name), ()))
+                case ["sequence" | "paced" as kind, number, volume, name]:
+                    sequence = Sequence(int(number), volumes[volume], unquote_to_bytes(name), (), kind == "paced")
+                    if sequence.volume.tier and not sequence.is_paced:
+                        raise ValueError("only a paced sequence can use a second tier")
+                    sequences.append(sequence)
                 case _:
                     phase, actor, user, *action = line.split(maxsplit=4)
                     step = Step(int(phase), actor, int(user), *action)
-                    if step.verb not in _VERBS[actor] or step.user not in GROUPS:
+                    verbs = _PACED_VERBS if sequences[-1].is_paced else _TIMED_VERBS
+                    if step.verb not in verbs[actor] or step.user not in GROUPS:
                         raise ValueError("unknown verb or user")
                     if any(earlier.phase > step.phase for earlier in sequences[-1].steps[-1:]):
                         raise ValueError("phases out of order")
@@ -108,7 +122,18 @@ def parse(text: str) -> Script:
             raise ValueError(f"cannot read the line {line!r} of the script") from error
     if not sequences:
         raise ValueError("the script has no sequence")
+    _check_drain(sequences)
     return Script(kernel, tuple(sequences))
+
+
+def _check_drain(sequences: list[Sequence]) -> None:
+    steps = [(sequence.volume, step) for sequence in sequences for step in sequence.steps]
+    drains = [(volume, step) for volume, step in steps if step.verb == "drain"]
+    if any(volume.nodes == 1 or volume.tier or step.argument not in CLIENTS for volume, step in drains):
+        raise ValueError("a drain must name a client that mounts a node of the cluster")
+    phases = {step.phase for _, step in drains}
+    if len({step for _, step in steps if step.phase in phases}) > 1:
+        raise ValueError("a script can have one drain, in a phase of its own")
 
 
 def _format_volume(volume: Volume) -> str:

@@ -7,6 +7,11 @@ from random import Random
 POLICY_TIMEOUTS = {"read-mostly": 3600, "close-to-open": 60, "strict": 0}
 # An attribute timeout that a run can wait for several times.
 SHORT_TIMEOUT = 2
+# One that ends while a file is open, but not between the steps that lead to the open.
+BRIEF_TIMEOUT = 7
+# The seconds between the steps of a paced sequence, and what a second tier adds.
+PACE_SECONDS, TIER_SECONDS = 2, 1
+NFS_PORT = 2049
 # The directory of the filer that holds the volumes, and is its NFSv4 root.
 FILER_ROOT = "/mnt"
 # Each volume has two trees. The first is used through Forebay, and the second on a direct mount.
@@ -30,6 +35,8 @@ class Volume:
     policy: str = ""
     actimeo: str = ""
     delegations: str = ""
+    # If the clients mount a second tier with default options: the NFS version between that node and the export.
+    tier: int = 0
 
     @property
     def effective_policy(self) -> str:
@@ -43,13 +50,39 @@ class Volume:
     def has_delegations(self) -> bool:
         return self.delegations != "off" if self.delegations else self.policy == "read-mostly"
 
+    @property
+    def pace(self) -> int:
+        return PACE_SECONDS + (TIER_SECONDS if self.tier else 0)
+
+    @property
+    def keeps_replaced_files(self) -> bool:
+        """Whether every hop has opens, which keep a file that has lost its name."""
+        return 3 not in (self.source, self.tier)
+
     def exports(self, filer: str) -> list[str]:
         """Returns the values of `forebay serve --export`."""
         url = f"nfs://{filer}/{self.name}" if self.source == 4 else f"nfs3://{filer}{FILER_ROOT}/{self.name}"
         named = {"policy": self.policy, "actimeo": self.actimeo, "delegations": self.delegations}
         options = "".join(f",{name}={value}" for name, value in named.items() if value)
+        options += ",no_root_squash" if self.tier else ""
         alias = [f"/{self.name}-alias={url}/{CACHED}{options}"] if self.has_alias else []
         return [f"/{self.name}={url}{options}", *alias]
+
+    def tier_export(self, node: str) -> str:
+        """Returns the second tier's export, whose source is the export at `node`."""
+        return f"/{self.name}={'nfs' if self.tier == 4 else 'nfs3'}://{node}:{NFS_PORT}/{self.name}"
+
+
+@dataclass(frozen=True)
+class Addresses:
+    filer: str
+    standalone: str
+    tier: str
+    cluster: list[str]
+
+    def first_node(self, volume: Volume) -> str:
+        """Returns a node that has the filer as the volume's source."""
+        return self.standalone if volume.nodes == 1 else self.cluster[-1]
 
 
 def choose_kernel(seed: int) -> str:
@@ -73,6 +106,21 @@ def choose_volumes(random: Random, seed: int) -> list[Volume]:
         Volume("legacy", other_nodes[0], 3, random.random() < 0.3, policy=policies[0], actimeo=timeouts[0]),
         Volume("mixed", other_nodes[1], 4, random.random() < 0.6, random.random() < 0.5, policies[1], timeouts[1]),
     ]
+
+
+def choose_paced_volumes(random: Random) -> dict[str, Volume]:
+    """Returns the volumes that only paced sequences use, by name."""
+    # The timeout that an unchanged file reaches under the default policy.
+    steady = str(POLICY_TIMEOUTS["close-to-open"])
+    nodes = [*random.sample([1, 3], 2), *random.sample([1, 3], 2), random.choice([1, 3])]
+    volumes = [
+        Volume("steady", nodes[0], random.choice([4, 4, 3]), actimeo=steady),
+        Volume("shows", nodes[1], policy="read-mostly", delegations=random.choice(["", "", "off", "on"])),
+        Volume("refreshed", nodes[2], random.choice([4, 4, 3]), policy="read-mostly"),
+        Volume("expiring", nodes[3], policy="read-mostly", actimeo=str(BRIEF_TIMEOUT)),
+        Volume("remote", nodes[4], actimeo=steady, tier=random.choice([4, 4, 4, 3])),
+    ]
+    return {volume.name: volume for volume in volumes}
 
 
 def choose_event_volume(random: Random, event: str) -> Volume:

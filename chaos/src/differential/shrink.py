@@ -8,7 +8,7 @@ from settings import EVENTS
 
 MAX_VARIANTS = 60
 # Any other step is part of a pair, or keeps the sequence within what the oracle can check.
-_OPTIONAL = (*PROBES, "sh", "lock", "rewrite", "create", "publish")
+_OPTIONAL = (*PROBES, "sh", "lock", "update", "put", "rewrite", "create", "publish")
 
 
 def variants(script: Script) -> Script:

@@ -13,6 +13,10 @@ MEBIBYTE = 1 << 20
 OLD, NEW = summarize(b"a" * 2 * MEBIBYTE), summarize(b"b" * 3 * MEBIBYTE)
 MIXED = summarize(b"a" * MEBIBYTE + b"b" * MEBIBYTE)
 READ = Step(1, "new-4.2", OWNER, "read", "$F")
+NFS3_READ = Step(1, "old-3", OWNER, "read", "$F")
+STAT = Step(1, "new-4.2", OWNER, "stat", "$F")
+LIST = Step(1, "old-4.1", OWNER, "ls", ".")
+SMALL = summarize(b"a" * oracle.MAX_SMALL_FILE_BYTES)
 
 
 def keys(seen: Facts, direct: Facts, *older: Facts) -> list[str]:
@@ -20,7 +24,7 @@ def keys(seen: Facts, direct: Facts, *older: Facts) -> list[str]:
 
 
 def change(verb: str, before: str = OLD, is_raced: bool = False) -> Change:
-    steps = (READ, Step(1, "old-3", OWNER, "read", "$F"), Step(1, "new-4.2", OWNER, "stat", "$F"))
+    steps = (READ, NFS3_READ, STAT, LIST)
     return Change(verb, 100, is_raced, {oracle.probe_of(step): {"data .": before} for step in steps})
 
 
@@ -46,17 +50,22 @@ class OracleTest(unittest.TestCase):
         self.assertEqual(keys({missing: "printed"}, {}), [missing])
 
     def test_change_is_due_when_the_manual_says(self) -> None:
-        default, read_mostly = Volume("v"), Volume("v", policy="read-mostly", actimeo="2")
-        nfs3, stat = Step(1, "old-3", OWNER, "read", "$F"), Step(1, "new-4.2", OWNER, "stat", "$F")
+        default, read_mostly = Volume("v"), Volume("v", policy="read-mostly", actimeo="30")
         for case, volume, step, due in (
             (change("rewrite"), default, READ, 102),
-            (change("rewrite"), default, stat, 160),
-            (change("rewrite", "ENOENT"), default, nfs3, 160),
+            (change("rewrite"), default, STAT, 160),
+            (change("rewrite", "ENOENT"), default, NFS3_READ, 102),
             (change("rewrite", is_raced=True), default, READ, 163),
-            (change("publish"), default, READ, 160),
+            (change("publish", SMALL), default, READ, 102),
+            (change("publish"), default, LIST, 102),
+            (change("volume"), default, LIST, 160),
             (change("create", "ENOENT"), default, READ, 100),
-            (change("rewrite"), read_mostly, READ, 106),
-            (change("rewrite"), read_mostly, nfs3, 102),
+            (change("rewrite"), read_mostly, READ, 102),
+            (change("rewrite"), read_mostly, STAT, 134),
+            (change("rewrite", SMALL), read_mostly, READ, 134),
+            (change("rewrite", SMALL), read_mostly, NFS3_READ, 130),
+            (change("publish"), read_mostly, LIST, 102),
+            (change("create", "ENOENT"), read_mostly, STAT, 102),
             (change("publish"), Volume("v", policy="strict"), READ, 100),
         ):
             self.assertEqual(case.due(volume, step), due, (case.verb, volume, step))

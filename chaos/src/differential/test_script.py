@@ -19,6 +19,19 @@ class ScriptTest(unittest.TestCase):
                 phases = [step.phase for step in sequence.steps]
                 self.assertEqual(phases, sorted(phases))
 
+    def test_seed_has_paced_sequences_with_every_verb_and_a_second_tier(self) -> None:
+        paced = [sequence for seed in (1, 2) for sequence in generate(seed).sequences if sequence.is_paced]
+        verbs = {step.verb for sequence in paced for step in sequence.steps}
+        self.assertLessEqual({"sh", "ls", "hold", "update", "put", "refresh", "expire", "drain"}, verbs)
+        self.assertEqual({sequence.volume.pace for sequence in paced}, {2, 3})
+
+    def test_drain_needs_a_cluster_and_a_phase_of_its_own(self) -> None:
+        start = "volume v nodes=3\npaced 0 v f\n1 - 0 drain old-4.2\n"
+        parse(start + "paced 1 v f\n1 - 0 drain old-4.2")
+        for rest in ("1 old-3 1000 read $F", "2 - 0 drain old-4.2", "paced 1 v f\n1 - 0 drain old-4.1"):
+            self.assertRaises(ValueError, parse, start + rest)
+        self.assertRaises(ValueError, parse, start.replace(" nodes=3", ""))
+
     def test_variants_keep_the_first_tree_and_the_last_step(self) -> None:
         original = generate(1).sequences[0]
         variants = shrink.variants(Script("6.1", (original,))).sequences
