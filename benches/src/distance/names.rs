@@ -53,7 +53,7 @@ pub(super) fn measure() -> Result<Part> {
     std::thread::sleep(SETTLE);
     let source = Server::forebay(tree.path())?;
     let link = CountingLink::to(&[source.address])?;
-    let options = ",policy=read-mostly,metadata=1GiB";
+    let options = ",policy=read-mostly,ro,metadata=1GiB";
     let node = Server::cache(&CacheSetup { source: link.address, ram: "4GiB", store: None, options })?;
     let (calls, bytes) = tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let session = Session::open(&SessionOptions::new(node.address, "reader", 0, 0)).await?;

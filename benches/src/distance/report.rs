@@ -35,7 +35,8 @@ impl Samples<'_> {
             Pass::Warm if route.is_read_mostly() => self.waited(Route::Direct, Pass::Cold, job, delay_ms)? / 20.0,
             Pass::Warm | Pass::OtherUser => self.waited(Route::Direct, Pass::Cold, job, delay_ms)? / 10.0,
         };
-        let missing = if route.is_read_mostly() { 0 } else { self.get(route, pass, job, delay_ms)?.traffic.missing };
+        let asks_for_missing = matches!(route, Route::Node | Route::Cluster);
+        let missing = if asks_for_missing { self.get(route, pass, job, delay_ms)?.traffic.missing } else { 0 };
         Some((share + missing as f64) * if route.is_cluster() { CLUSTER_ALLOWANCE } else { 1.0 })
     }
 }

@@ -50,8 +50,10 @@ pub(super) enum Route {
     Direct,
     Knfsd,
     Node,
+    NodeLookupcache,
     NodeReadMostly,
     Cluster,
+    ClusterLookupcache,
     ClusterReadMostly,
 }
 
@@ -61,6 +63,8 @@ impl Route {
             Self::Direct => ("no cache", Hue::Limit),
             Self::Knfsd => ("knfsd", Hue::Other),
             Self::Node => ("1 node", Hue::ForebayToo),
+            Self::NodeLookupcache => ("1 node, lookupcache=all", Hue::ForebayToo),
+            Self::ClusterLookupcache => ("3 nodes, lookupcache=all", Hue::ForebayToo),
             Self::NodeReadMostly => ("1 node, read-mostly", Hue::Forebay),
             Self::Cluster => ("3 nodes", Hue::ForebayToo),
             Self::ClusterReadMostly => ("3 nodes, read-mostly", Hue::Forebay),
@@ -72,11 +76,20 @@ impl Route {
     }
 
     pub(super) fn is_cluster(self) -> bool {
-        matches!(self, Self::Cluster | Self::ClusterReadMostly)
+        matches!(self, Self::Cluster | Self::ClusterLookupcache | Self::ClusterReadMostly)
     }
 
     pub(super) fn is_read_mostly(self) -> bool {
         matches!(self, Self::NodeReadMostly | Self::ClusterReadMostly)
+    }
+
+    /// The export options of a Forebay route, each after a comma.
+    pub(super) fn export_options(self) -> &'static str {
+        match self {
+            Self::NodeLookupcache | Self::ClusterLookupcache => ",lookupcache=all",
+            Self::NodeReadMostly | Self::ClusterReadMostly => ",policy=read-mostly,ro",
+            Self::Direct | Self::Knfsd | Self::Node | Self::Cluster => "",
+        }
     }
 
     pub(super) fn passes(self, options: &Options) -> &'static [Pass] {
@@ -185,7 +198,7 @@ impl Lab {
             let mount = Mount { server: guest.address(), export: "/mnt/export", ..at(2049, "3", MOUNT_PORT) };
             return Ok(Cache { mount, nodes: Vec::new(), _disk: None, _knfsd: Some(guest) });
         }
-        let mut export = String::from(if route.is_read_mostly() { ",policy=scratch" } else { "" });
+        let mut export = String::from(route.export_options());
         export += &format!(",actimeo={}s", ATTRIBUTE_TIMEOUT.as_secs());
         export += if options.nfs3_source { &mount_port } else { "" };
         export.extend(options.export_options.split_terminator(',').flat_map(|option| [",", option]));

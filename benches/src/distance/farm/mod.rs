@@ -57,6 +57,9 @@ pub struct Options {
     /// The round-trip time of the link in milliseconds.
     #[arg(long, default_value_t = 70)]
     delay: u64,
+    /// Further options of Forebay's export, such as `policy=read-mostly`.
+    #[arg(long)]
+    export_options: Option<String>,
     /// The directory of the report.
     #[arg(long, default_value = "bench-results")]
     out: PathBuf,
@@ -106,7 +109,7 @@ pub fn run(options: &Options) -> Result<()> {
         {
             // One client is the same whatever the start.
             if users <= clients && (clients > 1 || start == options.start[0]) {
-                samples.extend(measure(&lab, &recordings, Scenario { route, start, users, clients })?);
+                samples.extend(measure(&lab, &recordings, Scenario { route, start, users, clients }, options)?);
             }
         }
     }
@@ -114,9 +117,10 @@ pub fn run(options: &Options) -> Result<()> {
 }
 
 /// Runs a scenario with an empty cache, and again.
-fn measure(lab: &Lab, recordings: &[Recording], scenario: Scenario) -> Result<Vec<Sample>> {
+fn measure(lab: &Lab, recordings: &[Recording], scenario: Scenario, options: &Options) -> Result<Vec<Sample>> {
     let Scenario { route, start, users, clients } = scenario;
-    let (source, options) = (lab.link.address, if route.is_read_mostly() { ",policy=read-mostly" } else { "" });
+    let export: Vec<_> = [route.export_options()].into_iter().chain(options.export_options.as_deref()).collect();
+    let (source, options) = (lab.link.address, &export.join(","));
     let nodes = match route {
         Route::Direct => Vec::new(),
         _ if route.is_cluster() => {
