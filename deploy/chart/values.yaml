@@ -10,7 +10,7 @@ replicas: 3
 # Required. These are the exports of a new cluster; change them afterwards with `forebay export`.
 #   - name: /tools
 #     source: nfs://filer.example.com/vol/tools
-#     options: [10.0.0.0/8, policy=read-mostly]
+#     options: [10.0.0.0/8, policy=read-mostly, ro]
 exports: []
 
 # Keys of the configuration file (docs/options.md). They override those that the chart sets.

@@ -5,7 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use forebay_server::server::Server;
+use forebay_server::{internal::hand_over_holds, server::Server};
 use futures_util::StreamExt as _;
 use tokio::time::{Instant, timeout_at};
 
@@ -20,6 +20,8 @@ const CONCURRENCY: usize = 8;
 const QUIESCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay between rounds over the remaining clients.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The time for passing on open files, even if the load balancer has used up the drain time.
+const HANDOVER_TIME_MIN: Duration = Duration::from_secs(2);
 /// The part of the drain time that is reserved for leaving the ring and closing the metadata store.
 pub const SHUTDOWN_RESERVE: Duration = Duration::from_secs(5);
 
@@ -48,6 +50,9 @@ pub async fn migrate_clients(server: &Arc<Server>, health: &Health, fleet: Optio
     }
     // Clients that got a client ID just before the drain began may have created a session since.
     let _ = timeout_at(deadline, migrate_all(server)).await;
+    if timeout_at(deadline.max(Instant::now() + HANDOVER_TIME_MIN), hand_over_holds(server)).await != Ok(true) {
+        tracing::warn!("cannot pass on all open files; those that have lost their names may become unreadable");
+    }
 }
 
 fn has_successor(server: &Server) -> bool {

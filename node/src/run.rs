@@ -7,6 +7,7 @@ mod backups;
 mod listeners;
 mod membership;
 mod nfs_server;
+mod predecessor;
 mod storage;
 mod tasks;
 
@@ -339,6 +340,9 @@ impl Node {
         tokio::select! {
             () = finish => {}
             () = admin::serve_while_stopping(listener, state) => {}
+        }
+        if let Some(held) = forebay_server::internal::HeldFiles::of(&self.server) {
+            self.network.leave_opens(&held).await;
         }
         self.network.close().await;
         self.server.plane.close().await;

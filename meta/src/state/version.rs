@@ -8,7 +8,7 @@
 /// The version of a cluster that was never finalised.
 pub const FIRST_VERSION: u32 = 1;
 /// The highest version that this program supports.
-pub const LATEST_VERSION: u32 = 3;
+pub const LATEST_VERSION: u32 = 4;
 
 /// The key in [`Table::Facts`](super::Table::Facts). It is absent at version 1.
 pub(super) const VERSION: &[u8] = b"version";
@@ -56,6 +56,12 @@ pub enum Feature {
     FailAfter,
     /// A node announces its drain before it moves its clients.
     AnnouncedDrains,
+    /// The export option `source_writers`.
+    #[doc(hidden)]
+    SourceWriters,
+    /// Nodes pass on the open files of migrated clients.
+    #[doc(hidden)]
+    Holds,
 }
 
 impl Feature {
@@ -81,6 +87,7 @@ impl Feature {
             | Self::Nfs3Locks
             | Self::FailAfter
             | Self::AnnouncedDrains => 3,
+            Self::SourceWriters | Self::Holds => 4,
         }
     }
 }

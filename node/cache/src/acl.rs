@@ -6,18 +6,23 @@ use forebay_vfs::{Credentials, SetAttributes, SourceError, acl::Acl};
 use crate::{
     CachedFile, CachedSource,
     context::Miss,
-    file::{CoarseTime, FileState, Freshness, digest},
+    file::{CoarseTime, FileState, digest},
     for_client,
     policy::OPEN_VALIDITY,
 };
 
 impl CachedSource {
     pub(crate) async fn acl(&self, user: &Credentials, file: &Arc<CachedFile>) -> Result<Acl, SourceError> {
-        self.attributes.revalidate(user, file, Freshness::Timeout).await?;
-        match self.cached_acl(user, file) {
+        let stat = self.directories.stat();
+        self.attributes.revalidate(user, file, stat, Instant::now()).await?;
+        let acl = match self.cached_acl(user, file) {
             Some(acl) => Ok(acl),
             None => self.context.share((Miss::Acl, file.key(), user), || self.fetch_acl(user, file)).await,
-        }
+        };
+        acl.or_else(|error| {
+            self.attributes.or_stale(file, stat, error)?;
+            file.state().acl(digest(user), CoarseTime::NEVER).cloned().ok_or(error)
+        })
     }
 
     fn cached_acl(&self, user: &Credentials, file: &CachedFile) -> Option<Acl> {

@@ -1,17 +1,23 @@
 //! What all parts of an export's cache share: the source, the settings, the counters and the ownership.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use bytes::Bytes;
 use forebay_percore::ReadMostly;
-use forebay_vfs::{Credentials, remote::RemoteSource, shared_calls::SharedCalls};
+use forebay_vfs::{
+    Credentials, SourceFsid, SpaceAttributes, internal::Client, remote::RemoteSource, shared_calls::SharedCalls,
+};
+use parking_lot::Mutex;
 
 use crate::{
     CachedOptions, Policy, counters::CachedCounters, file::Freshness, ownership::Ownership, prefetch::ledger::Ledger,
-    waits::Waits,
+    source_clock::SourceClock, waits::Waits,
 };
 
 /// An operation on an object that has missed the cache.
@@ -21,14 +27,15 @@ pub(crate) enum Miss {
     /// A revalidation after the source has refused another caller's.
     Attributes(Freshness),
     Access,
+    /// A revalidation with [`Freshness::Now`].
+    AtSource,
     Acl,
     ReadLink,
-    Lookup(Bytes),
-    /// An OPEN of the object, or of a name in it.
-    Open {
-        name: Option<Bytes>,
-        may_be_stale: bool,
-    },
+    /// The lookup of a name, with the freshness that its directory needs.
+    Lookup(Bytes, Freshness),
+    /// An OPEN for reading.
+    Open,
+    OpenByName(Bytes, Freshness),
 }
 
 pub(crate) struct Context {
@@ -40,7 +47,12 @@ pub(crate) struct Context {
     pub(crate) waits: Waits,
     /// The source speaks NFSv3. It has no COMPOUND, and its change attributes are timestamps.
     pub(crate) is_nfs3: bool,
+    pub(crate) clock: SourceClock,
+    /// The last space attributes of each file system.
+    pub(crate) last_space: Mutex<HashMap<SourceFsid, SpaceAttributes>>,
     is_prefetching: AtomicBool,
+    /// The operator has declared that the source changes only through the cache.
+    is_sole_writer: AtomicBool,
     misses: SharedCalls<(Miss, u128, Credentials)>,
 
     /// Locked only to copy or replace the value.
@@ -62,6 +74,9 @@ impl Context {
             waits: Waits::new(export),
             is_nfs3: url.starts_with("nfs3://"),
             is_prefetching: AtomicBool::new(true),
+            is_sole_writer: AtomicBool::new(false),
+            clock: SourceClock::default(),
+            last_space: Mutex::default(),
             misses: SharedCalls::default(),
             ownership,
             options: ReadMostly::new(options),
@@ -89,6 +104,15 @@ impl Context {
 
     pub(crate) fn set_prefetching(&self, is_enabled: bool) {
         self.is_prefetching.store(is_enabled, Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_sole_writer(&self, is_sole_writer: bool) {
+        self.is_sole_writer.store(is_sole_writer, Ordering::Relaxed);
+    }
+
+    /// What a client counts as. Without changes at the source, a writer needs nothing fresher than a reader.
+    pub(crate) fn rank(&self, client: Client) -> Client {
+        if self.is_sole_writer.load(Ordering::Relaxed) { Client::Reader } else { client }
     }
 
     /// Replaces the options, and returns the previous ones.

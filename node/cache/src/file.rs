@@ -27,7 +27,12 @@ pub use self::access::{CoarseTime, digest};
 pub use self::mutation::{CarriedContent, MutationOutcome};
 pub use self::request::{ReplyOrigin, RequestStamp};
 use self::{access::AccessEntries, request::ShortAge};
-pub(crate) use self::{access::AccessOverflow, names::Found, prefetched::ChunkOrigin, removal::Retained};
+pub(crate) use self::{
+    access::{AccessOverflow, CoarseHorizon},
+    names::Found,
+    prefetched::ChunkOrigin,
+    removal::Retained,
+};
 pub(crate) use super::prefetch::marks::Needs;
 use super::{
     churn::Churn,
@@ -65,12 +70,13 @@ pub struct CachedFile {
 /// How fresh attributes must be for an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Freshness {
+    /// Within the attribute timeout.
     Timeout,
-    /// Fresh enough for an OPEN that the cache can serve whole.
+    /// Requested since the operation began. The file owner answers by its own verdict on an OPEN.
     Open,
-    /// No older than [`OPEN_VALIDITY`], whatever the policy.
+    /// Within the attribute timeout and [`OPEN_VALIDITY`].
     Recent,
-    /// Requested since the operation began.
+    /// Requested from the source itself since the operation began.
     Now,
 }
 
@@ -84,6 +90,8 @@ pub struct Validated {
     pub is_stale: bool,
     /// The need for which they were requested.
     pub(crate) need: Freshness,
+    /// A time no later than their request to the source.
+    pub(crate) requested_at: Instant,
 }
 
 /// What [`FileState::observe`] did with a reply.
@@ -315,15 +323,36 @@ impl FileState {
     }
 
     /// Whether the attributes are recent enough for `need`, for an operation that begins at `now`. If cached content
-    /// was kept across mutations, the age counts from the first of them; for an OPEN, only if they may hide a change.
+    /// was kept across mutations that may hide a change, the age counts from the first of them.
     pub fn is_fresh(&self, policy: &Policy, need: Freshness, now: Instant) -> bool {
-        let now = match need {
-            _ if self.carried_ms == 0 => now,
-            Freshness::Now => now,
-            Freshness::Open if self.attributes.kind == FileKind::Directory && !self.may_hide_change() => now,
-            Freshness::Open | Freshness::Timeout | Freshness::Recent => now + self.carried_for(),
-        };
-        self.asked.is_some_and(|validated_at| self.would_be_fresh(validated_at, policy, need, now))
+        self.asked
+            .is_some_and(|validated_at| self.would_be_fresh(validated_at, policy, need, now + self.handicap(need)))
+    }
+
+    /// When the attributes stop being fresh for `need`; `None` if they are invalid.
+    pub(crate) fn fresh_until(&self, policy: &Policy, need: Freshness) -> Option<Instant> {
+        (self.asked? + self.max_age(policy, need)).checked_sub(self.handicap(need))
+    }
+
+    /// How much older than the attributes the cached content counts.
+    fn handicap(&self, need: Freshness) -> Duration {
+        match need {
+            _ if self.carried_ms == 0 => Duration::ZERO,
+            Freshness::Open | Freshness::Now => Duration::ZERO,
+            Freshness::Recent if self.attributes.kind == FileKind::Directory && !self.may_hide_change() => {
+                Duration::ZERO
+            }
+            Freshness::Timeout | Freshness::Recent => self.carried_for(),
+        }
+    }
+
+    fn max_age(&self, policy: &Policy, need: Freshness) -> Duration {
+        let timeout = || self.window.min(policy.max_timeout(self.attributes.kind));
+        match (policy.consistency, need) {
+            (Consistency::Strict, _) | (_, Freshness::Open | Freshness::Now) => Duration::ZERO,
+            (_, Freshness::Recent) => timeout().min(OPEN_VALIDITY),
+            (_, Freshness::Timeout) => timeout(),
+        }
     }
 
     pub(super) fn carried_for(&self) -> Duration {
@@ -340,12 +369,6 @@ impl FileState {
     /// source's, which remains when this node drops its dentries.
     pub(crate) fn disguise(&self, change: u64) -> u64 {
         change.wrapping_add(self.version_id() | 1)
-    }
-
-    /// Whether this node is writing the file: its last mutations have met no other change, and the source has returned
-    /// the attributes within [`OPEN_VALIDITY`].
-    pub(crate) fn is_being_written(&self, now: Instant) -> bool {
-        self.carried_ms > 0 && self.asked.is_some_and(|at| now.saturating_duration_since(at) < OPEN_VALIDITY)
     }
 
     /// When this node requested the attributes, from the source or from the file owner.
@@ -414,7 +437,7 @@ impl FileState {
 
     /// When the attributes expire for [`Freshness::Timeout`]; `None` if they are already invalid.
     pub fn valid_until(&self, policy: &Policy) -> Option<Instant> {
-        Some(self.asked? + self.window.min(policy.max_timeout(self.attributes.kind)))
+        Some(self.asked? + self.max_age(policy, Freshness::Timeout))
     }
 
     /// Whether valid attributes are in the last part of their timeout.
@@ -426,21 +449,12 @@ impl FileState {
 
     /// Whether attributes requested at `requested_at` would be fresh at `now`.
     pub fn would_be_fresh(&self, requested_at: Instant, policy: &Policy, need: Freshness, now: Instant) -> bool {
-        let age = now.saturating_duration_since(requested_at);
-        match (policy.consistency, need) {
-            (Consistency::Strict, _) | (_, Freshness::Now) => requested_at >= now,
-            (Consistency::CloseToOpen, Freshness::Open) | (_, Freshness::Recent) => age < OPEN_VALIDITY,
-            _ => age < self.window.min(policy.max_timeout(self.attributes.kind)),
-        }
+        requested_at >= now || now.saturating_duration_since(requested_at) < self.max_age(policy, need)
     }
 
     /// Whether the attributes may be served after a revalidation has failed.
     pub fn is_servable(&self, policy: &Policy, now: Instant) -> bool {
-        let timeout = match policy.consistency {
-            Consistency::Strict => Duration::ZERO,
-            _ => self.window.min(policy.max_timeout(self.attributes.kind)),
-        };
-        let allowed = timeout.saturating_add(policy.serve_stale);
+        let allowed = self.max_age(policy, Freshness::Timeout).saturating_add(policy.serve_stale);
         !policy.serve_stale.is_zero()
             && self.asked.is_some_and(|validated_at| now.saturating_duration_since(validated_at) < allowed)
     }
@@ -500,10 +514,8 @@ impl FileState {
                 }
                 Version::Tentative(_) if self.carried_ms > 0 => {
                     self.carried_ms = self.carried_until(stamp.at, policy).unwrap_or(0);
-                    // No OPEN could use the dentries any more, nor those that are added to them.
-                    let is_outdated = policy.consistency == Consistency::CloseToOpen
-                        && self.may_hide_change()
-                        && self.carried_for() >= OPEN_VALIDITY;
+                    // The one-second rule could use neither the dentries nor those that are added to them.
+                    let is_outdated = self.may_hide_change() && self.carried_for() >= OPEN_VALIDITY;
                     if self.carried_ms == 0 || is_outdated {
                         self.renew(nonce);
                     }

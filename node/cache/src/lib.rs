@@ -5,8 +5,7 @@
 //! the server handles opens and locks.
 //!
 //! Invariants:
-//! * Nothing older than the export's policy allows is served, unless the source is unreachable and `serve_stale`
-//!   permits it.
+//! * One rule, in `freshness`, decides whether a cache entry may answer a call.
 //! * Once a mutation through the cache has been acknowledged, no later reply shows the state before it.
 //! * Concurrent misses share a request, and none gets an answer that the policy would not let the cache serve.
 //! * No lock is held during a request to the source.
@@ -23,7 +22,10 @@ mod dentries;
 mod dir_page;
 mod directory;
 mod file;
+mod freshness;
 mod inheritance;
+#[doc(hidden)]
+pub mod internal;
 mod key;
 mod listed_names;
 pub mod manage;
@@ -38,6 +40,7 @@ mod repair;
 mod resolved;
 mod silly_rename;
 mod single_flight;
+mod source_clock;
 pub mod tiers;
 mod uncached;
 mod version;
@@ -54,7 +57,8 @@ use std::{
 
 use forebay_store::Cache;
 use forebay_vfs::{
-    Credentials, SourceError, SpaceAttributes,
+    Credentials, SourceError,
+    internal::Client,
     remote::{Purpose, RemoteSource, RequestContext},
 };
 use xxhash_rust::xxh3::xxh3_64;
@@ -91,14 +95,18 @@ pub const CHUNK: u64 = 1 << 20;
 
 /// The cache of one export, with the source behind it. Share it by [`Arc`].
 pub struct CachedSource {
+    /// Whose calls this value answers. The values for different clients share all state.
+    client: Client,
+    /// The value that was built first, which peers' requests reach by a weak reference. `None` in that value.
+    first: Option<Arc<CachedSource>>,
     context: Arc<Context>,
     attributes: Arc<AttributeCache>,
     data: Arc<DataCache>,
     directories: Arc<DirectoryCache>,
     prefetcher: Arc<Prefetcher>,
-    repair: Repair,
+    repair: Arc<Repair>,
     inheritances: Arc<InheritanceQueue>,
-    written: written::WrittenFiles,
+    written: Arc<written::WrittenFiles>,
     /// The objects that are being fetched for a peer's prefetch, by key.
     peer_prefetches: SingleFlight<u128, ()>,
     /// For the requests of peers. `None` on a standalone node.
@@ -159,8 +167,10 @@ impl CachedSource {
         let prefetcher =
             Arc::new(Prefetcher::new(context.clone(), attributes.clone(), data.clone(), directories.clone()));
         let inheritances = InheritanceQueue::new(context.clone(), attributes.clone(), data.clone());
-        let repair = Repair::new(context.clone(), attributes.clone());
+        let repair = Arc::new(Repair::new(context.clone(), attributes.clone()));
         Arc::new(Self {
+            client: Client::Reader,
+            first: None,
             context,
             attributes,
             data,
@@ -168,9 +178,32 @@ impl CachedSource {
             prefetcher,
             repair,
             inheritances,
-            written: written::WrittenFiles::default(),
+            written: Arc::default(),
             peer_prefetches: SingleFlight::default(),
             cluster,
+        })
+    }
+
+    /// The same cache for a kind of client.
+    pub(crate) fn view(self: &Arc<Self>, client: Client) -> Arc<Self> {
+        let first = self.first.as_ref().unwrap_or(self);
+        if client == first.client {
+            return first.clone();
+        }
+        let directories = Arc::new(self.directories.view(client));
+        Arc::new(Self {
+            client,
+            first: Some(first.clone()),
+            context: self.context.clone(),
+            attributes: self.attributes.clone(),
+            data: self.data.clone(),
+            prefetcher: Arc::new(self.prefetcher.view(directories.clone())),
+            directories,
+            repair: self.repair.clone(),
+            inheritances: self.inheritances.clone(),
+            written: self.written.clone(),
+            peer_prefetches: self.peer_prefetches.clone(),
+            cluster: self.cluster.clone(),
         })
     }
 
@@ -216,11 +249,6 @@ impl CachedSource {
     /// The total time that clients have waited for the source, for each cause.
     pub fn waits(&self) -> Vec<(WaitCause, Duration)> {
         self.context.waits.totals()
-    }
-
-    /// Fetches the space attributes of the object's file system.
-    pub async fn space(&self, user: &Credentials, file: &CachedFile) -> Result<SpaceAttributes, SourceError> {
-        self.context.remote.space(&for_client(user), &file.id()).await
     }
 
     /// The approximate memory that the cached metadata takes, as `metadata_bytes` counts it.

@@ -38,7 +38,6 @@ use self::{
 use super::{
     CHUNK, CachedFile, CachedSource,
     policy::{is_stable, version_of},
-    wall_clock,
 };
 #[doc(hidden)]
 pub use crate::compat::tally;
@@ -194,7 +193,7 @@ impl CachedSource {
                 let state = file.state();
                 (!state.gone).then_some((state.version_id(), state.attributes.size))
             }
-            None => is_stable(&entry.attributes, wall_clock())
+            None => is_stable(&entry.attributes, self.context.clock.now())
                 .then(|| (version_of(&entry.attributes), entry.attributes.size)),
         }
     }

@@ -33,6 +33,7 @@ use forebay_proto::cluster::{
 use forebay_store::{Cache, ChunkKey, Fill};
 use forebay_vfs::{
     Credentials, FileKind, ObjectId, SourceError,
+    internal::Client,
     remote::{LookupOptions, LookupTarget, Purpose, RequestContext},
 };
 use futures_util::{FutureExt, future::BoxFuture};
@@ -41,10 +42,11 @@ use parking_lot::RwLock;
 use crate::{
     CachedFile, CachedSource,
     cluster::source::PREFETCH_MARK,
-    data::{Opening, PART_MAX, StalePolicy},
+    data::PART_MAX,
     directory::{CachedName, FetchedPage},
-    file::{Freshness, MutationOutcome, digest},
+    file::{MutationOutcome, digest},
     for_client,
+    freshness::Operation,
     ownership::ChunkSpec,
     policy::version_of,
 };
@@ -76,8 +78,9 @@ fn fill_of(is_prefetch: bool) -> Fill {
     if is_prefetch { Fill::Guess } else { Fill::Read }
 }
 
-fn freshness_of(options: LookupOptions) -> Freshness {
-    if options.open { Freshness::Open } else { Freshness::Timeout }
+/// What a peer's client counts as. A peer marks a request as an open if its directories have the one-second rule.
+fn client_of(options: LookupOptions) -> Client {
+    if options.open { Client::Writer } else { Client::Reader }
 }
 
 impl CachedSource {
@@ -122,12 +125,21 @@ impl CachedSource {
         cluster.coherence().owns(epoch, keys).await
     }
 
-    /// An object's valid cached attributes, with a grant if one can be issued now.
-    fn grant(&self, peer: Requester, number: u64, file: &CachedFile, need: Freshness) -> Option<AttributeGrant> {
+    /// What a peer needs an object for, unless that is an OPEN. It asks for a stateless open only under the one-second rule.
+    fn peer_operation(&self, file: &CachedFile, options: LookupOptions) -> Operation {
+        match file.kind() {
+            FileKind::Directory => self.attributes.stat(client_of(options)),
+            _ if options.open => Operation::StatelessOpen { is_whole: false, may_modify: true },
+            _ => Operation::Read,
+        }
+    }
+
+    /// An object's valid cached attributes, with a grant if one can be issued now. The caller has revalidated them.
+    fn grant(&self, peer: Requester, number: u64, file: &CachedFile) -> Option<AttributeGrant> {
         let coherence = self.cluster.as_ref()?.coherence();
         let now = Instant::now();
         let state = file.state();
-        if state.gone || !self.attributes.is_valid(file, &state, need, now) {
+        if !self.attributes.verdict(file, &state, Operation::Read, now).is_hit() {
             return None;
         }
         let validity = match coherence.grant(peer.node, peer.epoch, file.cluster_key(), number) {
@@ -175,27 +187,36 @@ impl CachedSource {
         peer: Requester,
         user: &Credentials,
         (id, number): (ObjectId, u64),
-        (options, opening, fill): (LookupOptions, Opening, Fill),
+        (options, is_prefetch): (LookupOptions, bool),
     ) -> Result<ObjectReply, SourceError> {
-        let need = freshness_of(options);
         let file = self.attributes.object(user, &id).await?;
-        let is_piggybacked = options.open && options.access && options.read > 0;
-        if is_piggybacked && opening == Opening::Certain {
-            self.data.revalidate_for_open(user, &file, StalePolicy::Serve, peer.began).await?;
+        let is_open = options.open && options.access && !is_prefetch && file.kind() != FileKind::Directory;
+        if is_open && options.read > 0 {
+            self.data.revalidate_for_open(user, &file, peer.began).await?;
         }
+        let operation = self.peer_operation(&file, options);
         // A request for the access mask also revalidates the attributes.
-        let access = if options.access { Some(self.access(user, &file).await?) } else { None };
-        if options.open && self.policy().caches_attributes() {
-            self.data.revalidate_attributes_for_open(user, &file, opening, peer.began).await?;
-        } else if !options.access {
-            self.attributes.revalidate(user, &file, need).await?;
+        let access = match options.access {
+            true if is_open => Some(self.attributes.access(user, &file, Operation::Read, peer.began).await?),
+            true => Some(self.attributes.access(user, &file, operation, peer.began).await?),
+            false => None,
+        };
+        let validated = match is_open {
+            _ if !self.policy().caches_attributes() => None,
+            true => self.data.revalidate_exactly_for_open(user, &file, peer.began).await?,
+            false => Some(self.attributes.revalidate(user, &file, operation, peer.began).await?),
+        };
+        // The peer may still reach the source.
+        if options.open && validated.is_some_and(|validated| validated.is_stale) {
+            return Err(SourceError::Unavailable);
         }
-        let Some(grant) = self.grant(peer, number, &file, need) else {
+        let Some(grant) = self.grant(peer, number, &file) else {
             return self.lookup_at_source(user, &id, options).await;
         };
         let size = grant.attributes.size;
         let is_wanted = file.kind() == FileKind::Regular && size > 0 && size <= u64::from(options.read);
-        let data = if is_wanted { self.data.pass_small(&file, (grant.content, size), fill) } else { None };
+        let data =
+            if is_wanted { self.data.pass_small(&file, (grant.content, size), fill_of(is_prefetch)) } else { None };
         Ok(ObjectReply { id, grant, access, data })
     }
 
@@ -208,20 +229,22 @@ impl CachedSource {
         (dir, name, number): (ObjectId, &Bytes, u64),
         options: LookupOptions,
     ) -> Result<LookupReply, SourceError> {
-        let need = freshness_of(options);
+        let this = self.view(client_of(options));
         let dir = self.attributes.object(user, &dir).await?;
         self.attributes.drop_unproven_names(&dir);
-        let is_uncached = matches!(self.directories.resolve_name(user, &dir, name), CachedName::Uncached);
-        if options.open && !is_uncached {
-            self.attributes.revalidate(user, &dir, Freshness::Open).await?;
-        }
+        let is_uncached = matches!(this.directories.dentry(user, &dir, name), CachedName::Uncached);
+        let mut is_stale =
+            !is_uncached && self.attributes.revalidate(user, &dir, this.directories.stat(), peer.began).await?.is_stale;
         // Read before the lookup, because its result must not be older than the attributes that are sent with it.
         let before = dir.state().attributes.clone();
         let (found, before) = if is_uncached && dir.kind() == FileKind::Directory {
-            let (found, dir_attributes) = self.directories.lookup_uncached(user, &dir, name).await;
+            let (found, dir_attributes) = this.directories.lookup_uncached(user, &dir, name).await;
+            let operation = if found.is_ok() { this.directories.stat() } else { this.directories.missing() };
+            is_stale = dir_attributes.is_none()
+                && !self.attributes.verdict(&dir, &dir.state(), operation, peer.began).is_hit();
             (found, dir_attributes.unwrap_or(before))
         } else {
-            (self.lookup(user, &dir, name).await, before)
+            (this.lookup(user, &dir, name).await, before)
         };
         // A mutation may have ended meanwhile.
         let is_fetched_again = dir.state().may_hide_change();
@@ -236,8 +259,11 @@ impl CachedSource {
             Err(SourceError::Errno(libc::ENOENT)) => None,
             Err(error) => return Err(*error),
         };
+        if options.open && is_stale {
+            return Err(SourceError::Unavailable);
+        }
         // The grant is sent only if the granted version of the directory has exactly this dentry.
-        let grant = self.grant(peer, number, &dir, need).filter(|grant| {
+        let grant = self.grant(peer, number, &dir).filter(|grant| {
             let state = dir.state();
             state.version_id() == grant.content
                 && state.name(name) == Some(key)
@@ -270,13 +296,10 @@ impl CachedSource {
         if let Err(error) = refreshed {
             return Response::Seen(targets.iter().map(|_| Err(error)).collect());
         }
-        let opening = if options.access && !is_prefetch { Opening::Certain } else { Opening::Possible };
         let lookups = targets.into_iter().map(|(target, number)| async move {
             match target {
                 LookupTarget::Object(id) => {
-                    let object = self
-                        .lookup_object_for(peer, user, (id, number), (options, opening, fill_of(is_prefetch)))
-                        .await;
+                    let object = self.lookup_object_for(peer, user, (id, number), (options, is_prefetch)).await;
                     Ok(LookupReply { directory: None, object })
                 }
                 LookupTarget::Name(dir, name) => self.lookup_name_for(peer, user, (dir, &name, number), options).await,
@@ -350,16 +373,12 @@ impl CachedSource {
             };
             let at = if is_prefetch { now + policy.prefetch_margin(file.kind()) } else { now };
             let state = file.state();
-            let need = if options.open {
-                self.data.freshness_to_open(&file, &state, Opening::Possible, at)
-            } else {
-                Freshness::Timeout
-            };
+            let operation = self.peer_operation(&file, options);
             let lacks_access =
                 options.access && state.access(digest(user), self.attributes.access_cutoff(&file, at)).is_none();
             if (1..=options.read).contains(&self.data.piggyback_len(&file, &state)) {
                 to_read.push(target.clone());
-            } else if lacks_access || !self.attributes.is_valid(&file, &state, need, at) {
+            } else if lacks_access || !self.attributes.verdict(&file, &state, operation, at).is_hit() {
                 to_revalidate.push(target.clone());
             }
         }
@@ -401,7 +420,7 @@ impl CachedSource {
         if cookie != 0 && dir.state().verifier() == 0 {
             dir.state().cold_mut().verifier = verifier;
         }
-        self.attributes.revalidate(user, &dir, Freshness::Timeout).await?;
+        self.attributes.revalidate(user, &dir, self.directories.stat(), peer.began).await?;
         let before = dir.state().attributes.clone();
         loop {
             let FetchedPage { page: resolved, version_id, is_fresh } =
@@ -412,8 +431,7 @@ impl CachedSource {
                 cookie = page.last;
                 continue;
             }
-            let grant =
-                self.grant(peer, number, &dir, Freshness::Timeout).filter(|grant| Some(grant.content) == version_id);
+            let grant = self.grant(peer, number, &dir).filter(|grant| Some(grant.content) == version_id);
             let entries = resolved.entries().map(|entry| ListedEntry {
                 cookie: entry.cookie,
                 name: entry.name.clone(),

@@ -9,9 +9,9 @@ use forebay_vfs::{FileAttributes, FileKind, Time};
 /// How soon a preset detects out-of-band changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Consistency {
-    /// `read-mostly`: changes at the source are seen within the attribute timeout.
+    /// `read-mostly`: readers see changes of directories and small files within the attribute timeout.
     Scratch,
-    /// Changes at the source are seen at OPEN, and otherwise within the attribute timeout.
+    /// Changes at the source are seen at opens and in directories, and otherwise within the attribute timeout.
     #[default]
     CloseToOpen,
     /// Changes at the source are seen immediately, because every call revalidates.
@@ -61,14 +61,14 @@ pub struct Policy {
 /// The data of files up to this size is piggybacked on the lookup for an OPEN.
 pub const SMALL_FILE_MAX: u64 = 256 << 10;
 
-/// Under `close-to-open`, OPENs within this period share one revalidation.
+/// The period of the one-second rule, for which one validation serves.
 pub const OPEN_VALIDITY: Duration = Duration::from_secs(1);
 
 /// Attributes in steady use are refreshed in the last `1 / REFRESH_SHARE` of their timeout.
 pub(crate) const REFRESH_SHARE: u32 = 16;
 
-/// The age of the ctime at which a version becomes stable. If the source's clock lags this node's by more, two
-/// mutations in one tick of the source's clock can be mistaken for one.
+/// The age of the ctime at which a version becomes stable. It exceeds the tick of the source's clock, within which two
+/// mutations can be mistaken for one.
 pub(crate) const STABLE_AFTER: Duration = Duration::from_secs(2);
 
 impl Policy {
@@ -111,8 +111,8 @@ impl Policy {
     pub(crate) fn carry_limit(&self, kind: FileKind) -> Duration {
         match self.consistency {
             Consistency::Strict => Duration::ZERO,
-            Consistency::CloseToOpen if kind != FileKind::Directory => OPEN_VALIDITY.min(self.acregmin),
-            Consistency::CloseToOpen | Consistency::Scratch => self.min_timeout(kind),
+            _ if kind == FileKind::Directory => self.acdirmin,
+            _ => OPEN_VALIDITY.min(self.acregmin),
         }
     }
 
@@ -167,7 +167,7 @@ pub fn version_of(attributes: &FileAttributes) -> u64 {
 }
 
 /// Whether a further mutation is certain to change the attributes. File servers take timestamps from clocks that tick
-/// every few milliseconds, so a recently modified object can change again undetectably. `now` is this node's time in
+/// every few milliseconds, so a recently modified object can change again undetectably. `now` is the source's time in
 /// nanoseconds since 1970.
 pub fn is_stable(attributes: &FileAttributes, now: i128) -> bool {
     // Uses the ctime, because clients can set the mtime to any value.

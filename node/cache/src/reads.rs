@@ -8,7 +8,10 @@ use forebay_vfs::{
     volume::{EntrySink, ListLimits},
 };
 
-use crate::{CachedFile, CachedOptions, CachedSource, Policy, data::StalePolicy, directory::CachedName};
+use crate::{
+    CachedFile, CachedOptions, CachedSource, Policy,
+    directory::{CachedName, ListRequest, Reader},
+};
 
 impl CachedSource {
     pub fn policy(&self) -> Policy {
@@ -56,7 +59,7 @@ impl CachedSource {
 
     /// The cached attributes, if they are valid.
     pub fn attributes_now(&self, file: &CachedFile) -> Option<FileAttributes> {
-        self.attributes.attributes_now(file)
+        self.attributes.attributes_now(file, self.client)
     }
 
     /// The attributes, if they were requested since `began`, as after a WRITE. They are correct for a call that began
@@ -70,12 +73,12 @@ impl CachedSource {
         user: &Credentials,
         file: &Arc<CachedFile>,
     ) -> Result<FileAttributes, SourceError> {
-        self.attributes.attributes(user, file).await
+        self.attributes.attributes(user, file, self.client).await
     }
 
     /// A user's access mask, if it is cached and valid.
     pub fn access_now(&self, user: &Credentials, file: &CachedFile) -> Option<AccessMask> {
-        self.attributes.access_now(user, file)
+        self.attributes.access_now(user, file, self.directories.stat(), Instant::now())
     }
 
     /// As [`CachedSource::attributes_since`], for a user's access mask.
@@ -89,7 +92,7 @@ impl CachedSource {
         user: &Credentials,
         file: &Arc<CachedFile>,
     ) -> Result<AccessMask, SourceError> {
-        self.attributes.access(user, file).await
+        self.attributes.access(user, file, self.directories.stat(), Instant::now()).await
     }
 
     /// Returns data and the EOF flag if the range lies within one chunk in RAM and needs no revalidation.
@@ -125,7 +128,8 @@ impl CachedSource {
         want_files: bool,
         sink: EntrySink<'_>,
     ) -> Result<bool, SourceError> {
-        self.directories.read_directory(user, dir, cookie, limits, want_files, sink).await
+        let request = ListRequest { cookie, limits: limits.into(), reader: want_files.then_some(Reader::Client) };
+        self.directories.read_directory(user, dir, request, sink).await
     }
 
     /// Revalidates an object as an OPEN requires, and piggybacks the access mask and the data of a small file.
@@ -134,7 +138,7 @@ impl CachedSource {
         user: &Credentials,
         file: &Arc<CachedFile>,
     ) -> Result<(), SourceError> {
-        self.data.revalidate_for_open(user, file, StalePolicy::Serve, Instant::now()).await
+        self.data.revalidate_for_open(user, file, Instant::now()).await
     }
 
     /// Resolves a name for an OPEN, and returns the file and the directory's change attribute. One round trip fetches
@@ -145,23 +149,12 @@ impl CachedSource {
         dir: &Arc<CachedFile>,
         name: &[u8],
     ) -> Result<(Arc<CachedFile>, u64), SourceError> {
-        self.resolve_to_open(user, dir, name, StalePolicy::Serve).await
-    }
-
-    /// As [`CachedSource::lookup_to_open`]. A name that leads to a vanished object is resolved again.
-    pub(crate) async fn resolve_to_open(
-        self: &Arc<Self>,
-        user: &Credentials,
-        dir: &Arc<CachedFile>,
-        name: &[u8],
-        stale: StalePolicy,
-    ) -> Result<(Arc<CachedFile>, u64), SourceError> {
-        let (file, change) = self.directories.open_by_name(user, dir, name, stale).await?;
+        let (file, change) = self.directories.open_by_name(user, dir, name).await?;
         if file.state().has_names() {
             return Ok((file, change));
         }
         self.resolve_again(user, dir, name, &file).await?;
-        let (file, change) = self.directories.open_by_name(user, dir, name, stale).await?;
+        let (file, change) = self.directories.open_by_name(user, dir, name).await?;
         if file.state().gone { Err(SourceError::Stale) } else { Ok((file, change)) }
     }
 
@@ -208,7 +201,7 @@ impl CachedSource {
         dir: &CachedFile,
         name: &[u8],
     ) -> Option<(Arc<CachedFile>, u64)> {
-        self.directories.open_now(user, dir, name)
+        self.directories.open_now(user, dir, name, Instant::now())
     }
 
     /// Resolves a name from the cache; `None` if that needs a request.
@@ -218,7 +211,7 @@ impl CachedSource {
         dir: &CachedFile,
         name: &[u8],
     ) -> Option<Result<Arc<CachedFile>, SourceError>> {
-        self.directories.lookup_now(user, dir, name)
+        self.directories.lookup_now(user, dir, name, Instant::now())
     }
 
     pub async fn lookup(

@@ -1,14 +1,14 @@
-//! Reads of what neither the attributes nor the chunks contain: link targets, holes and extended attributes.
+//! Reads of what neither the attributes nor the chunks contain: link targets, holes, free space and extended attributes.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Instant};
 
 use bytes::Bytes;
 use forebay_vfs::{
-    Credentials, FileKind, SeekWhat, SourceError,
+    Credentials, FileKind, SeekWhat, SourceError, SpaceAttributes,
     remote::{LookupOptions, LookupTarget},
 };
 
-use crate::{CachedFile, CachedSource, context::Miss, file::Freshness, for_client, policy::version_of};
+use crate::{CachedFile, CachedSource, context::Miss, for_client, freshness::Operation, policy::version_of};
 
 impl CachedSource {
     /// The target of a symbolic link.
@@ -63,8 +63,22 @@ impl CachedSource {
                 }
             }
         }
-        let size = self.attributes.revalidate(user, file, Freshness::Timeout).await?.size;
+        let size = self.attributes.revalidate(user, file, Operation::Read, Instant::now()).await?.attributes.size;
         Ok((offset < size).then_some(if what == SeekWhat::Data { offset } else { size }))
+    }
+
+    /// Fetches the space attributes of the object's file system. In an outage they are the last that the source gave.
+    pub async fn space(&self, user: &Credentials, file: &CachedFile) -> Result<SpaceAttributes, SourceError> {
+        match self.context.remote.space(&for_client(user), &file.id()).await {
+            Ok(space) => {
+                self.context.last_space.lock().insert(file.fsid(), space);
+                Ok(space)
+            }
+            Err(error) => {
+                self.attributes.or_stale(file, Operation::Read, error)?;
+                self.context.last_space.lock().get(&file.fsid()).copied().ok_or(error)
+            }
+        }
     }
 
     /// Fetches the value of an extended attribute, which is never cached.
@@ -97,7 +111,7 @@ impl CachedSource {
         };
         let state = file.state();
         // An invalid entry will be revalidated before the next read, and so adopts the source's version anyway.
-        let is_served = self.attributes.is_valid(file, &state, Freshness::Timeout, std::time::Instant::now());
+        let is_served = self.attributes.verdict(file, &state, Operation::Read, Instant::now()).is_hit();
         Ok(!is_served || version_of(&at_source) == version_of(&state.attributes))
     }
 }

@@ -14,6 +14,7 @@ use forebay_vfs::{
     AccessMask, Credentials, FileAttributes, FileKind, NewObject, ObjectId, SeekWhat, SetAttributes, SourceError,
     SourceFsid, SourceHandle, SpaceAttributes, XattrSet,
     acl::{Acl, AclModel},
+    internal::CachingVolume,
     referral::Referral,
     remote::{DirectoryChange, LookupOptions, LookupTarget, OpenPin},
     volume::{
@@ -24,10 +25,13 @@ use forebay_vfs::{
 
 use super::{CachedFile, CachedSource, SILLY_RENAME_PREFIX};
 use crate::{
-    CHUNK, Consistency, NO_ENTRY,
-    data::{Opening, StalePolicy},
+    CHUNK, NO_ENTRY,
+    directory::{ListRequest, Reader},
     file::{Needs, Retained},
+    freshness::Operation,
 };
+
+mod caching;
 
 type Result<T> = std::result::Result<T, SourceError>;
 
@@ -161,17 +165,32 @@ impl CachedVolume {
     }
 
     /// Runs the revalidation for an open by filehandle. The client has come by a name, so a file without one has vanished.
-    async fn on_open(
+    async fn on_open<T>(
         &self,
         user: &Credentials,
         file: &CachedFile,
-        revalidation: impl Future<Output = Result<()>>,
-    ) -> Result<()> {
-        self.on(user, file, revalidation).await?;
+        revalidation: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        let validated = self.on(user, file, revalidation).await?;
         if !file.state().has_names() {
             Box::pin(self.0.on_vanished(user, file)).await;
         }
-        Ok(())
+        Ok(validated)
+    }
+
+    async fn list(
+        &self,
+        user: &Credentials,
+        dir: &Arc<dyn Object>,
+        request: ListRequest,
+        sink: EntrySink<'_>,
+    ) -> Result<bool> {
+        let dir = downcast_arc(dir)?;
+        let needs = if request.cookie == 0 { Needs::METADATA | Needs::LISTING } else { Needs::METADATA };
+        let listing = pin!(self.0.directories.read_directory(user, &dir, request, sink));
+        let listed = self.0.prefetcher.demand(user, &dir, needs, listing).await;
+        self.repair_if_vanished(user, &dir, listed.as_ref().err()).await;
+        listed
     }
 
     /// Runs a mutation that removes or replaces `entry`, and again if only hidden files had kept a directory from being
@@ -229,6 +248,10 @@ fn reject_reserved(name: &[u8]) -> Result<()> {
 
 #[async_trait]
 impl Volume for CachedVolume {
+    fn internal(&self) -> Option<&dyn CachingVolume> {
+        Some(self)
+    }
+
     fn has_xattrs(&self) -> bool {
         self.0.remote().has_xattrs()
     }
@@ -323,7 +346,9 @@ impl Volume for CachedVolume {
     }
 
     fn look_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<AccessAndAttributes>> {
-        self.hit(Some(user), object, Needs::METADATA, |file| self.0.attributes.access_and_attributes_now(user, file))
+        self.hit(Some(user), object, Needs::METADATA, |file| {
+            self.0.attributes.access_and_attributes_now(user, file, self.0.client)
+        })
     }
 
     fn access_since(&self, user: &Credentials, object: &dyn Object, began: Instant) -> Option<Result<AccessMask>> {
@@ -339,7 +364,10 @@ impl Volume for CachedVolume {
         let file = downcast_arc(object)?;
         match self.access(user, object).await? {
             mask if mask.write => Ok(mask),
-            _ => self.on(user, &file, self.0.attributes.access_at_source(user, &file)).await,
+            _ => {
+                let info = self.on(user, &file, self.0.attributes.access_at_source(user, &file)).await?;
+                info.access.ok_or(SourceError::UNSUPPORTED)
+            }
         }
     }
 
@@ -351,7 +379,7 @@ impl Volume for CachedVolume {
                 || file.kind() != FileKind::Regular
                 || state.attributes.links <= 1 && self.0.data.is_whole(file, &state)
         };
-        !self.0.attributes.horizons.is_overlapping() && downcast(object).is_ok_and(is_servable)
+        !self.0.is_overlapping() && downcast(object).is_ok_and(is_servable)
     }
 
     fn keeps_delegation(&self, object: &dyn Object, is_write: bool) -> bool {
@@ -424,27 +452,18 @@ impl Volume for CachedVolume {
         name: &[u8],
     ) -> Result<(Arc<dyn Object>, u64)> {
         let dir = downcast_arc(dir)?;
-        let (file, change) =
-            self.on(user, &dir, pin!(self.0.resolve_to_open(user, &dir, name, StalePolicy::Refuse))).await?;
+        let (file, change) = self.on(user, &dir, pin!(self.0.directories.open_to_write(user, &dir, name))).await?;
         Ok((file, change))
     }
 
     async fn refresh_to_write(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<()> {
         let file = downcast_arc(object)?;
-        let revalidation = pin!(self.0.data.revalidate_for_open(user, &file, StalePolicy::Refuse, Instant::now()));
-        self.on_open(user, &file, revalidation).await
+        let revalidation = pin!(self.0.attributes.revalidate(user, &file, Operation::Write, Instant::now()));
+        self.on_open(user, &file, revalidation).await.map(drop)
     }
 
     async fn revalidate_for_stateless_open(&self, user: &Credentials, file: &Arc<dyn Object>) -> Result<()> {
-        // The call itself revalidates.
-        if self.0.policy().consistency == Consistency::Strict {
-            return Ok(());
-        }
-        let file = downcast_arc(file)?;
-        let revalidation =
-            pin!(self.0.data.revalidate_attributes_for_open(user, &file, Opening::Possible, Instant::now()));
-        self.on_open(user, &file, self.0.prefetcher.demand(user, &file, Needs::ATTRIBUTES | Needs::FRESH, revalidation))
-            .await
+        self.open_statelessly(user, file, Instant::now()).await.map(drop)
     }
 
     async fn parent(&self, user: &Credentials, dir: &Arc<dyn Object>) -> Result<Option<Arc<dyn Object>>> {
@@ -605,12 +624,7 @@ impl Volume for CachedVolume {
         want_objects: bool,
         sink: EntrySink<'_>,
     ) -> Result<bool> {
-        let dir = downcast_arc(dir)?;
-        let needs = if cookie == 0 { Needs::METADATA | Needs::LISTING } else { Needs::METADATA };
-        let listing = pin!(self.0.read_directory(user, &dir, cookie, limits, want_objects, sink));
-        let listed = self.0.prefetcher.demand(user, &dir, needs, listing).await;
-        self.repair_if_vanished(user, &dir, listed.as_ref().err()).await;
-        listed
+        self.list(user, dir, ListRequest { cookie, limits, reader: want_objects.then_some(Reader::Client) }, sink).await
     }
 
     async fn seek(&self, user: &Credentials, from: FileAt<'_>, what: SeekWhat) -> Result<Option<u64>> {

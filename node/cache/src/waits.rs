@@ -54,7 +54,7 @@ impl WaitCause {
     /// The export option or command that removes the wait.
     pub fn remedy(self) -> &'static str {
         match self {
-            Self::Open => "policy=read-mostly",
+            Self::Open => "policy=read-mostly,ro",
             Self::Expired => "a longer actimeo=",
             Self::MissingName => "lookupcache=all",
             Self::Permissions => "a longer acregmax= and acdirmax=",

@@ -3,10 +3,7 @@
 //! Invariant: nothing of an object is cached while a mutation of it is in flight. Earlier content is used afterwards
 //! only if the source's reply shows that no other change intervened.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Instant};
 
 use bytes::{Bytes, BytesMut};
 use forebay_coherence::coherence::ExportCache as _;
@@ -28,6 +25,8 @@ use super::{
     file::{CarriedContent, MutationOutcome, RequestStamp},
     for_client,
     inheritance::{leaves_data, may_inherit, proposal},
+    policy::OPEN_VALIDITY,
+    source_clock::Witness,
 };
 
 /// The maximum size in chunks of a file whose cached data is carried across a WRITE. Larger files are fetched again.
@@ -35,9 +34,6 @@ const CARRIED_CHUNKS_MAX: u64 = 16;
 
 /// The maximum number of bytes for one COPY. The client sends another for the rest.
 const COPY_MAX: u64 = 16 << 20;
-
-/// See [`CachedSource::has_current_dentries`].
-const DENTRY_MAX_AGE: Duration = Duration::from_secs(1);
 
 /// A mutation of one object in flight. If it is dropped without [`Mutation::end`], its outcome counts as unknown.
 struct Mutation<'a> {
@@ -146,6 +142,9 @@ impl CachedSource {
         let written = self.context.remote.write(&ctx, &file.id(), offset, data.clone(), stable).await;
         let written = written.map_err(|error| self.attributes.mark_if_stale(file, error))?;
         let after = &written.changed.attributes;
+        if written.changed.before.is_some_and(|before| before != after.change) {
+            self.context.clock.observe(after.changed, mutation.began, Witness::OwnMutation);
+        }
         let carried = if mutation.check_pre_op(written.changed.before) {
             let accepted = data.slice(..data.len().min(written.count as usize));
             self.carry_over(file, offset, &accepted, after.size).await
@@ -292,6 +291,9 @@ impl CachedSource {
         created: &CreateResult,
         stamp: RequestStamp,
     ) -> Arc<CachedFile> {
+        if created.created {
+            self.context.clock.observe(created.object.attributes.changed, mutation.began, Witness::OwnMutation);
+        }
         let file = self.data.admit_object(user, &created.object, None, (stamp, Fill::Read)).await;
         record_name(&file, (mutation.file, name), stamp);
         self.end_directory(mutation, &created.directory, &[(name, Some(file.key()))]);
@@ -391,7 +393,7 @@ impl CachedSource {
 
     /// Whether the directory was validated so recently that a dentry is as good as a lookup at the source.
     fn has_current_dentries(&self, dir: &CachedFile) -> bool {
-        dir.state().asked.is_some_and(|validated| validated.elapsed() < DENTRY_MAX_AGE)
+        dir.state().asked.is_some_and(|validated| validated.elapsed() < OPEN_VALIDITY)
     }
 
     pub(crate) fn cached_object(&self, dir: &CachedFile, name: &[u8]) -> Option<Arc<CachedFile>> {

@@ -65,7 +65,10 @@ impl CachedSource {
             queue.files.insert(file.key(), Waiting { file: file.clone(), user: user.clone(), bytes, written_at });
         }
         if !std::mem::replace(&mut queue.has_task, true) {
-            tokio::spawn(permanent("the fetching of written files", fetch_all(Arc::downgrade(self))));
+            tokio::spawn(permanent(
+                "the fetching of written files",
+                fetch_all(Arc::downgrade(self.first.as_ref().unwrap_or(self))),
+            ));
         }
     }
 

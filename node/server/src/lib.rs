@@ -13,6 +13,9 @@ pub mod encryption;
 pub mod endpoints;
 pub mod files;
 pub mod front;
+mod handover;
+#[doc(hidden)]
+pub mod internal;
 pub mod kerberos;
 mod load;
 mod memory;

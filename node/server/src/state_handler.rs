@@ -1,4 +1,4 @@
-//! Peer requests about client leases and conflicting opens.
+//! Peer requests about client leases, conflicting opens and held files.
 
 use std::sync::{Arc, Weak};
 
@@ -72,6 +72,7 @@ impl Service<StateRequest> for StateHandler {
         let server = self.server.upgrade()?;
         let reply: u64 = match request {
             StateRequest::Expire { clientid } => u64::from(server.expire_if_due(ClientId(clientid)).await),
+            StateRequest::Hold(files) => u64::from(server.accept_holds(files).await),
             StateRequest::Opens { file, clientid, owner, access, deny } => {
                 // The share reservation was committed before this request was sent, so the replica has it after
                 // catching up.

@@ -8,6 +8,8 @@ pub mod budget;
 mod compat;
 pub mod counters;
 pub mod facts;
+#[doc(hidden)]
+pub mod internal;
 mod latency;
 pub mod local;
 pub mod metered;

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use forebay_cache::{Consistency, WaitCause};
 use forebay_server::slowest::WINDOW_MS;
 use serde::{Deserialize, Serialize};
 
@@ -59,7 +60,11 @@ impl Waits {
         let mut all = BTreeMap::new();
         for source in network.sources().iter() {
             let causes = source.cached.waits().into_iter().map(|(cause, time)| {
-                let (description, remedy) = (cause.description().into(), cause.remedy().into());
+                let remedy = match (cause, source.cached.policy().consistency) {
+                    (WaitCause::Open, Consistency::Scratch) => "ro for clients that only read, and forebay warm",
+                    _ => cause.remedy(),
+                };
+                let (description, remedy) = (cause.description().into(), remedy.into());
                 (cause.label().into(), Wait { seconds: time.as_secs_f64(), description, remedy })
             });
             let (totals, prefetching) = (source.cached.prefetch_totals(), source.cached.is_prefetching());

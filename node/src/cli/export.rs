@@ -33,7 +33,7 @@ const ADD_EXAMPLES: &str = "\
 Examples:
   forebay export add /models=nfs://filer/vol/models,ro,10.0.0.0/8
   forebay export add '/=nfs://filer/,discover=on,include=/vol/**'
-  forebay export add /assets=nfs3://filer/assets,policy=read-mostly --admin 10.0.0.5:9049
+  forebay export add /assets=nfs3://filer/assets,policy=read-mostly,ro --admin 10.0.0.5:9049
 
 The syntax is that of `forebay serve --export`; see its help for the options. Exports may be nested.
 Clients see the new export within a second, without remounting. A client that has cached the parent directory sees

@@ -28,7 +28,7 @@ const CLOSE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 const EXAMPLES: &str = "\
 Examples:
   forebay serve --export /tools=nfs://filer/vol/tools --ram-cache 16GiB --cache /var/cache/forebay
-  forebay serve --export /assets=nfs3://filer/assets,policy=read-mostly --export /home=nfs://filer/home,policy=strict
+  forebay serve --export /assets=nfs3://filer/assets,policy=read-mostly,ro --export /home=nfs://filer/home,policy=strict
   forebay serve --export /data=file:///srv/data,ro,10.0.0.0/8
   forebay serve --export '/=nfs://filer/,discover=on,exclude=/vol/{tmp,scratch}'
   forebay serve --config /etc/forebay.toml --lease-seconds 30
@@ -67,7 +67,7 @@ Options of all exports (the first choice is the default):
 Options of cached exports (sizes such as 512MiB; times such as 500ms, 30, 5m, 2h):
   Revalidation  policy=close-to-open|read-mostly|strict (scratch is an alias of read-mostly), actimeo=TIME,
                 acregmin=TIME, acregmax=TIME, acdirmin=TIME, acdirmax=TIME, lookupcache=all|positive|none,
-                serve_stale=TIME, on_partition=refuse|serve
+                serve_stale=TIME, on_partition=refuse|serve, source_writers=any|none
   Cache         readahead=SIZE, prefetch=on|off, fetch_written=on|off, quota=SIZE, ttl=TIME, metadata=SIZE,
                 atime=on|off
   Source        connections=1..16, slots=1..128, timeout=TIME, mountport=N, source_tls=off|on,

@@ -125,6 +125,7 @@ const NETWORK_OPTIONS: &[&str] = &[
     "lookupcache=",
     "serve_stale=",
     "on_partition=",
+    "source_writers=",
     "readahead=",
     "prefetch=",
     "fetch_written=",
@@ -196,6 +197,11 @@ impl ExportConfig {
         self.value_of("fetch_written") == Some("on")
     }
 
+    /// Whether the operator has declared that the source changes only through the cache.
+    pub(crate) fn is_sole_writer(&self) -> bool {
+        self.value_of("source_writers") == Some("none")
+    }
+
     /// How long calls wait for a source that is down, if that is limited.
     pub(crate) fn fail_after(&self) -> Option<Duration> {
         units::duration(self.value_of("fail_after")?).ok()
@@ -217,6 +223,7 @@ impl ExportConfig {
             ("follow_clients=", Feature::ClientRules),
             ("fetch_written=", Feature::FetchWritten),
             ("fail_after=", Feature::FailAfter),
+            ("source_writers=", Feature::SourceWriters),
         ];
         let has_rules = self.given.iter().any(|option| ClientRule::parse(option).is_some());
         let rules = has_rules.then_some(("NETWORK(OPTIONS)", Feature::ClientRules));
@@ -434,6 +441,7 @@ impl NetworkOptions {
             "fail_after" if value == "never" => {}
             "fail_after" => drop(units::duration(value)?),
             "source_quotas" => drop(is_first(key, value, ["auto", "none"])?),
+            "source_writers" => drop(is_first(key, value, ["any", "none"])?),
             "mountport" => self.mount_port = u16::try_from(number(value, 1, 65_535)?).ok(),
             "timeout" => {
                 let limits = Duration::from_secs(1)..=Duration::from_secs(600);

@@ -72,10 +72,7 @@ impl Report {
         }
         if self.round_trip_ms >= 5.0 {
             options.push("connections=8".to_owned());
-            note(
-                true,
-                "The server is distant. For files that rarely change, policy=read-mostly saves a round trip per open.",
-            );
+            note(true, "The server is distant. For files that rarely change, policy=read-mostly,ro saves round trips.");
         }
         note(
             self.handle_bytes > INLINE_HANDLE_MAX,

@@ -38,6 +38,8 @@ pub(super) async fn open(
     network.set_id_map(Arc::new(IdMap::new(interop.id_domain.clone())));
     if let Some(cluster) = cluster {
         network.follow_version(cluster.plane.clone());
+    } else {
+        network.set_succession(crate::source::restart::Succession::read(&config.data_dir));
     }
     Ok(network)
 }

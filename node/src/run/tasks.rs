@@ -51,6 +51,7 @@ impl BackgroundTasks {
     ) -> Self {
         let tasks = Self { stop: CancellationToken::new(), tracker: TaskTracker::new() };
         let AdminState { server, metrics, cluster, exports, backup, fleet, .. } = state.clone();
+        tasks.spawn_until_stopped(super::predecessor::succeed(server.clone(), state.network.clone()));
         if let Some(exports) = exports {
             tasks.spawn_until_stopped(async move { exports.run().await });
         }
@@ -64,6 +65,7 @@ impl BackgroundTasks {
         ));
         tasks.tracker.spawn(permanent("the expiry of leases", tick(server.clone(), metrics, tasks.stop.clone())));
         tasks.spawn_until_stopped(recalls::watch(server.clone()));
+        tasks.spawn_until_stopped(forebay_server::internal::watch_holds(server.clone()));
         tasks.spawn_until_stopped(forebay_server::ops::lock::migrate(server.clone()));
         let floating_names = interop.floating_addresses.iter().map(ToString::to_string);
         let (monitored, names): (_, Vec<_>) =

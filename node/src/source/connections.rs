@@ -18,6 +18,7 @@ use rustls::ClientConfig;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
+use super::restart::Succession;
 use crate::{
     config::{NetworkOptions, Server, SourceConfig},
     encryption::source_config,
@@ -79,17 +80,19 @@ pub(crate) struct Connections {
     pub(super) ids: OnceLock<Arc<IdMap>>,
     /// The TLS configuration for sources with `source_tls=on`.
     pub(super) tls: OnceLock<Arc<ClientConfig>>,
+    /// Set on a standalone node.
+    pub(super) succession: OnceLock<Succession>,
     nfs4: Mutex<Vec<Nfs4Entry>>,
     nfs3: Mutex<HashMap<Key, Weak<Nfs3Connection>>>,
-    fenced: Mutex<HashMap<(Scope, NodeId), Fenced>>,
+    fenced: Mutex<HashMap<(Scope, Option<NodeId>), Fenced>>,
     /// By server, so that one that hangs delays no other.
     fencing: Mutex<HashMap<Scope, Arc<Semaphore>>>,
 }
 
 impl Connections {
     pub(super) fn new(cluster: String, me: Option<NodeId>) -> Self {
-        let (ids, tls, nfs4, nfs3, fenced, fencing) = Default::default();
-        Self { cluster, me, ids, tls, nfs4, nfs3, fenced, fencing }
+        let (ids, tls, succession, nfs4, nfs3, fenced, fencing) = Default::default();
+        Self { cluster, me, ids, tls, succession, nfs4, nfs3, fenced, fencing }
     }
 
     pub(crate) fn id_map(&self) -> &Arc<IdMap> {
@@ -132,8 +135,10 @@ impl Connections {
             // The server treats a reused owner as a restarted client and discards its state.
             let is_free = |index: &usize| all.iter().all(|entry| entry.key.scope != key.scope || entry.index != *index);
             let index = (0..all.len()).find(is_free).unwrap_or(all.len());
-            let options =
-                Nfs4Options { encrypts, ..nfs4_options(server, options, self.owner(self.me, &key.scope, index)) };
+            let options = Nfs4Options {
+                encrypts,
+                ..nfs4_options(server, options, self.owner((self.me, self.is_second()), &key.scope, index))
+            };
             let connection = Nfs4Connection::open(options, self.id_map().clone(), counters.clone());
             all.push(Nfs4Entry { key, connection: Arc::downgrade(&connection), index, closed: connection.closed() });
             connection
@@ -141,10 +146,15 @@ impl Connections {
         Some(Nfs4Source::on(connection, &server.path, counters.clone()))
     }
 
-    fn owner(&self, node: Option<NodeId>, scope: &Scope, index: usize) -> String {
+    fn is_second(&self) -> bool {
+        self.succession.get().is_some_and(|succession| succession.is_second)
+    }
+
+    fn owner(&self, (node, is_second): (Option<NodeId>, bool), scope: &Scope, index: usize) -> String {
+        let second = if is_second { " second" } else { "" };
         let node = node.map(|node| format!(" node {}", node.0)).unwrap_or_default();
         let index = if index > 0 { format!(" way {index}") } else { String::new() };
-        format!("forebay {}{node} {}{index}", self.cluster, scope.0)
+        format!("forebay {}{node}{second} {}{index}", self.cluster, scope.0)
     }
 
     /// The server's MOUNT export list.
@@ -158,12 +168,13 @@ impl Connections {
         export_list(Nfs3Options { encrypts, ..nfs3_options(server, options) }).await
     }
 
-    /// Destroys the sessions that `node` has at a server within `scope`. Concurrent callers share the work.
+    /// Destroys the sessions that `node`, or else a standalone node's predecessor, has at a server within `scope`.
+    /// Concurrent callers share the work.
     pub(super) async fn fence(
         &self,
         (server, scope): (&Server, Scope),
         options: &NetworkOptions,
-        node: NodeId,
+        node: Option<NodeId>,
         counters: &Arc<SourceCounters>,
     ) -> Result<(), SourceError> {
         let requested = Instant::now();
@@ -182,7 +193,8 @@ impl Connections {
         };
         let _permit = permits.acquire().await;
         let own = self.nfs4.lock().iter().filter(|entry| entry.key.scope == scope).count().max(1);
-        let owners: Vec<_> = (0..own + SPARE_OWNERS).map(|index| self.owner(Some(node), &scope, index)).collect();
+        let process = (node, node.is_none() && !self.is_second());
+        let owners: Vec<_> = (0..own + SPARE_OWNERS).map(|index| self.owner(process, &scope, index)).collect();
         let encrypts = self.tls(options).ok_or(SourceError::UNSUPPORTED)?;
         let began = Instant::now();
         let (sole, counters) = (self.sole_connection(server, options), counters.clone());
@@ -197,8 +209,27 @@ impl Connections {
 
     /// Fences this node at all NFSv4 servers to which it is connected.
     pub(super) async fn fence_self(&self) {
-        let all: Vec<_> = self.nfs4.lock().iter().filter_map(|entry| entry.connection.upgrade()).collect();
-        futures_util::future::join_all(all.iter().map(|connection| connection.fence_self())).await;
+        futures_util::future::join_all(self.to_nfs4().iter().map(|connection| connection.fence_self())).await;
+    }
+
+    /// Ends the connections to NFSv4 servers of a standalone node, and leaves its opens there to the next process.
+    pub(super) async fn leave_opens(&self, held: &forebay_server::internal::HeldFiles) {
+        let all = self.to_nfs4();
+        let Some(succession) = self.succession.get().filter(|_| !all.is_empty()) else { return };
+        let ended = futures_util::future::join_all(all.iter().map(|it| forebay_sources::internal::detach(it))).await;
+        // A session that remains could execute a late mutation. Only the same client owner fences it at once.
+        let passed = if ended.contains(&false) {
+            Err(std::io::Error::other("a source has not ended its session"))
+        } else {
+            succession.pass_on(held)
+        };
+        if let Err(error) = passed {
+            tracing::warn!(%error, "cannot keep the open files at the sources for a restart");
+        }
+    }
+
+    fn to_nfs4(&self) -> Vec<Arc<Nfs4Connection>> {
+        self.nfs4.lock().iter().filter_map(|entry| entry.connection.upgrade()).collect()
     }
 
     /// The connection to a server that may accept no other, as Amazon's efs-proxy does.

@@ -6,6 +6,7 @@ pub(crate) mod cluster_budget;
 pub(crate) mod connections;
 mod metadata_pool;
 pub mod network;
+pub(crate) mod restart;
 mod root_check;
 
 use std::{any::Any, sync::Arc};

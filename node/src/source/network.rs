@@ -44,6 +44,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::{
     connections::{Connections, Scope, connection_options},
     metadata_pool,
+    restart::Succession,
     root_check::RootCheck,
 };
 use crate::config::{CacheConfig, ExportConfig, NetworkOptions, Server, SourceConfig};
@@ -288,6 +289,7 @@ impl RemoteSources {
         cached.share_files(&self.files);
         cached.set_prefetching(export.is_prefetching());
         cached.set_fetching_written(export.fetches_written());
+        forebay_cache::internal::set_sole_writer(&cached, export.is_sole_writer());
         cache.set_quota(export_number(&export.name), options.quota);
         let source = Arc::new(NetworkSource {
             export: export.name.clone(),
@@ -332,6 +334,7 @@ impl RemoteSources {
         source.cached.reconfigure(self.cached_options(now, source.is_derived));
         source.cached.set_prefetching(export.is_prefetching());
         source.cached.set_fetching_written(export.fetches_written());
+        forebay_cache::internal::set_sole_writer(&source.cached, export.is_sole_writer());
         if before.quota != now.quota {
             cache.set_quota(export_number(&export.name), now.quota);
         }
@@ -536,6 +539,39 @@ impl RemoteSources {
             tracing::warn!("timed out ending the sessions with the sources; the other nodes will fence this one");
         }
     }
+
+    /// Must precede the first connection of a standalone node.
+    pub(crate) fn set_succession(&self, succession: Succession) {
+        self.connections.succession.get_or_init(|| succession);
+    }
+
+    pub(crate) fn succession(&self) -> Option<&Succession> {
+        self.connections.succession.get()
+    }
+
+    /// See [`super::restart`]. It does nothing in a cluster.
+    pub(crate) async fn leave_opens(&self, held: &forebay_server::internal::HeldFiles) {
+        self.connections.leave_opens(held).await;
+    }
+
+    /// Fences `node`, or else a standalone node's predecessor, at the source of an export.
+    pub(crate) async fn fence_at(&self, export: &str, node: Option<NodeId>) -> Result<(), SourceError> {
+        let Some(source) = self.source(export) else { return Ok(()) };
+        if !matches!(*source.address.lock(), SourceConfig::Nfs4(_)) {
+            return Ok(());
+        }
+        // A referral may have led the failed node to another server.
+        if source.metered.ensure_located().await == Err(SourceError::Unavailable) {
+            return Err(SourceError::Unavailable);
+        }
+        let SourceConfig::Nfs4(server) = source.address.lock().clone() else { return Ok(()) };
+        let options = source.options.lock().clone();
+        let fence = |scope| self.connections.fence((&server, scope), &options, node, &source.counters);
+        let own_session =
+            async { if source.is_derived { Ok(()) } else { fence(Scope::of_export(export, &source.url)).await } };
+        let (shared, own) = tokio::join!(fence(Scope::of_server(&server)), own_session);
+        if own == Err(SourceError::Unavailable) { own } else { shared.and(own) }
+    }
 }
 
 #[async_trait::async_trait]
@@ -555,21 +591,7 @@ impl FileServers for RemoteSources {
 #[async_trait::async_trait]
 impl fencing::Sources for RemoteSources {
     async fn fence(&self, export: &str, node: NodeId) -> Result<(), SourceError> {
-        let Some(source) = self.source(export) else { return Ok(()) };
-        if !matches!(*source.address.lock(), SourceConfig::Nfs4(_)) {
-            return Ok(());
-        }
-        // A referral may have led the failed node to another server.
-        if source.metered.ensure_located().await == Err(SourceError::Unavailable) {
-            return Err(SourceError::Unavailable);
-        }
-        let SourceConfig::Nfs4(server) = source.address.lock().clone() else { return Ok(()) };
-        let options = source.options.lock().clone();
-        let fence = |scope| self.connections.fence((&server, scope), &options, node, &source.counters);
-        let own_session =
-            async { if source.is_derived { Ok(()) } else { fence(Scope::of_export(export, &source.url)).await } };
-        let (shared, own) = tokio::join!(fence(Scope::of_server(&server)), own_session);
-        if own == Err(SourceError::Unavailable) { own } else { shared.and(own) }
+        self.fence_at(export, Some(node)).await
     }
 
     fn is_connected(&self, export: &str) -> bool {

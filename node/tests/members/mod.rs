@@ -13,6 +13,7 @@ mod lease_gaps;
 mod lifecycle;
 mod lock_contention;
 mod nfs3_locks;
+mod open_files;
 mod proxies;
 mod publishing;
 mod quorum;

@@ -6,6 +6,8 @@
 pub mod acl;
 mod compat;
 pub mod delegation;
+#[doc(hidden)]
+pub mod internal;
 pub mod mutation;
 pub mod referral;
 pub mod remote;

@@ -160,6 +160,12 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
         false
     }
 
+    /// Unstable, like the module of its result.
+    #[doc(hidden)]
+    fn internal(&self) -> Option<&dyn crate::internal::CachingVolume> {
+        None
+    }
+
     /// Whether the volume is known to support extended attributes.
     fn has_xattrs(&self) -> bool;
 

@@ -6,6 +6,9 @@ use syn::{Fields, ImplItem, Item, TraitItem, Type, Visibility};
 
 use super::{is_test, leaves, name_of};
 
+/// The name of the modules that the compatibility promise does not cover.
+const UNSTABLE: &str = "internal";
+
 fn is_public(visibility: &Visibility) -> bool {
     matches!(visibility, Visibility::Public(_))
 }
@@ -45,7 +48,7 @@ pub(super) fn names(item: &Item) -> Vec<String> {
             let of = &of.path.segments.last().expect("a path has a segment").ident;
             it.items.iter().filter_map(member).map(|member| format!("{of}::{member}")).collect()
         }
-        Item::Mod(it) if is_public(&it.vis) => vec![it.ident.to_string()],
+        Item::Mod(it) if is_public(&it.vis) && it.ident != UNSTABLE => vec![it.ident.to_string()],
         Item::Use(it) if is_public(&it.vis) => {
             let mut names = Vec::new();
             leaves(&it.tree, &[], &mut |name, to| names.push(format!("{name} = {}", to.join("::"))));
@@ -67,7 +70,7 @@ fn public_names_are_those_of_the_listing() {
     let mut found = BTreeSet::new();
     for (folder, modules) in super::crates(&["proto", "meta", "node", "deploy"]) {
         let root = format!("forebay_{}", folder.file_name().expect("a crate has a folder").display());
-        for (path, module) in modules.0 {
+        for (path, module) in modules.0.into_iter().filter(|(path, _)| !path.iter().any(|name| name == UNSTABLE)) {
             let prefix = [&[root.clone()][..], &path].concat().join("::");
             found.extend(module.public.iter().map(|name| format!("{prefix}::{name}\n")));
         }

@@ -24,7 +24,7 @@ module "forebay" {
     name   = "/assets"
     source = var.source_url
     # The budget is per node: a tenth of a 2 TiB file system, for a typical size of ten nodes.
-    options = ["policy=read-mostly", "budget=bursting:200GiB"]
+    options = ["ro", "policy=read-mostly", "budget=bursting:200GiB"]
   }]
 
   # All are arm64, have a local disk and are at least as large as m6gd.xlarge. More types and zones mean fewer Spot

@@ -14,6 +14,8 @@ use std::{
 use forebay_coherence::Expiry;
 use forebay_vfs::{FileAttributes, FileKind};
 
+use crate::file::{CoarseHorizon, CoarseTime};
+
 /// File IDs share this many horizons. A collision costs a revalidation.
 const FILE_SLOTS: usize = 64 << 10;
 
@@ -61,6 +63,8 @@ fn slot(fileid: u64) -> usize {
 pub(crate) struct Horizons {
     all: Horizon,
     names: Horizon,
+    /// The first time after `all`, for permissions.
+    permissions: CoarseHorizon,
     files: OnceLock<Arc<FileHorizons>>,
     /// Another export leads to the same objects.
     overlaps: AtomicBool,
@@ -94,7 +98,10 @@ impl Horizons {
                 files.advances.fetch_add(1, Ordering::AcqRel);
             }
             Expiry::Names => self.names.advance(to),
-            _ => self.all.advance(to),
+            _ => {
+                self.all.advance(to);
+                self.permissions.advance(CoarseTime::after(to));
+            }
         }
     }
 
@@ -106,6 +113,12 @@ impl Horizons {
     /// Whether everything that was requested at this time has expired.
     pub(crate) fn covers_all(&self, requested_at: Instant) -> bool {
         self.all.covers(requested_at)
+    }
+
+    /// The earliest request time of permissions that have not expired.
+    #[inline]
+    pub(super) fn permissions(&self) -> CoarseTime {
+        self.permissions.get()
     }
 
     /// Whether attributes that were requested at this time have expired.

@@ -7,6 +7,7 @@ mod reports;
 mod revalidation;
 mod root;
 mod table;
+mod verdict;
 
 use std::{
     sync::{
@@ -20,7 +21,7 @@ use forebay_coherence::Expiry;
 use forebay_meta::state::FileKey;
 use forebay_vfs::{
     Credentials, FileAttributes, FileKind, ObjectId, SOURCE_HANDLE_MAX, SourceError, SourceFsid, SourceHandle,
-    remote::{AttributeSource, LookupOptions, LookupResult, LookupTarget, ObjectInfo},
+    remote::{AttributeSource, Health, LookupOptions, LookupResult, LookupTarget, ObjectInfo},
 };
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
@@ -28,13 +29,13 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 pub use self::horizons::FileHorizons;
 use self::{horizons::Horizons, permissions::Refusals, reports::RecentReports, root::Roots, table::Table};
 use crate::{
-    CachedOptions, OnPartition,
+    CachedOptions,
     context::{Context, Miss},
     dentries::{DentryBudget, DentryCache},
-    file::{self, AccessOverflow, CachedFile, FileIdentity, Freshness, Observation, RequestStamp},
+    file::{self, AccessOverflow, CachedFile, FileIdentity, Observation, RequestStamp},
     for_client,
-    policy::{OPEN_VALIDITY, version_of},
-    wall_clock,
+    policy::{OPEN_VALIDITY, is_stable, version_of},
+    source_clock::Witness,
 };
 
 pub(crate) struct AttributeCache {
@@ -140,46 +141,12 @@ impl AttributeCache {
         FileKey::of_digest(xxh3_128_with_seed(&bytes[..8 + handle.len()], self.seed)).to_u128()
     }
 
-    /// Whether a cache entry may be served to an operation that begins at `now`.
-    pub(crate) fn is_valid(&self, file: &CachedFile, state: &file::FileState, need: Freshness, now: Instant) -> bool {
-        state.is_fresh(&self.context.policy(), need, now) && !self.is_expired(state) && self.is_coherent(file, state)
-            || state.is_retained()
-    }
-
-    /// Whether the entry is invalid, or has been expired before the end of its timeout.
-    #[inline]
-    pub(crate) fn is_expired(&self, state: &file::FileState) -> bool {
-        state.requested_at().is_none_or(|requested_at| self.horizons.covers(&state.attributes, requested_at))
-    }
-
-    /// As [`AttributeCache::is_valid`], for a client's use. Marks an entry that is about to expire.
-    pub(crate) fn is_hit(&self, file: &CachedFile, state: &file::FileState, now: Instant) -> bool {
-        let is_hit = !state.gone && self.is_valid(file, state, Freshness::Timeout, now);
-        if is_hit && state.is_expiring(now) {
-            file.marks.set_expiring();
-        }
-        is_hit
-    }
-
-    /// Whether no other node can have mutated the object since it was cached.
-    pub(crate) fn is_coherent(&self, file: &CachedFile, state: &file::FileState) -> bool {
-        self.context.ownership.is_coherent(file.cluster_key(), state)
-    }
-
-    /// Whether a cache entry may be served while the source is unreachable. In a cluster another node may still reach
-    /// the source and mutate the object, so the entry must also be coherent, unless the policy is
-    /// [`OnPartition::Serve`].
-    pub(crate) fn may_serve_stale(&self, file: &CachedFile, state: &file::FileState) -> bool {
-        let policy = self.context.policy();
-        state.is_servable(&policy, Instant::now())
-            && (policy.on_partition == OnPartition::Serve || self.is_coherent(file, state))
-    }
-
     /// Completes a request's stamp with the arrival time and origin of the reply. A reply from the source is tentative
     /// while the object is being mutated. A mutation that has ended since the request is detected by its sequence
     /// number.
     pub(crate) fn stamp_reply(&self, stamp: RequestStamp, origin: &AttributeSource, key: FileKey) -> RequestStamp {
-        let stamp = RequestStamp { received: Instant::now(), ..stamp };
+        // An earlier part of the same reply may have revealed the source's clock.
+        let stamp = RequestStamp { received: Instant::now(), wall: self.context.clock.at(stamp.at), ..stamp };
         match origin {
             AttributeSource::Source if self.context.ownership.is_changing(key) => {
                 stamp.with_origin(&AttributeSource::Tentative)
@@ -256,6 +223,18 @@ impl AttributeCache {
             && state.confirm(attributes, stamp, &self.context.policy())
     }
 
+    /// As [`AttributeCache::observe`], but a reply that has bypassed the file owner leaves a grant for its version.
+    pub(crate) fn observe_or_confirm(
+        &self,
+        file: &CachedFile,
+        state: &mut file::FileState,
+        (attributes, stamp): (&FileAttributes, RequestStamp),
+        origin: &AttributeSource,
+    ) -> bool {
+        matches!(origin, AttributeSource::Source) && self.confirm_grant(file, state, attributes, stamp)
+            || self.observe(file, state, (attributes, stamp), origin)
+    }
+
     /// Applies a reply to a cache entry. Returns whether the reply describes the cached version.
     pub(crate) fn apply_reply(
         &self,
@@ -278,7 +257,14 @@ impl AttributeCache {
         let was_expired = state
             .asked
             .is_none_or(|validated_at| reply_stamp.at.saturating_duration_since(validated_at) > OPEN_VALIDITY / 4);
+        let changed_since = state.asked.filter(|_| state.attributes.changed != attributes.changed);
         let observation = state.observe(attributes, reply_stamp, self.next_nonce(), &self.context.policy());
+        if let (Some(since), Observation::Current, 0) = (changed_since, observation, state.grant) {
+            self.context.clock.observe(attributes.changed, since, Witness::Revalidation);
+            if state.version.is_stable() && !is_stable(attributes, self.context.clock.at(reply_stamp.at)) {
+                state.version.become_tentative(self.next_nonce());
+            }
+        }
         if observation == Observation::Conflict {
             state.invalidate(Some(self.next_mutation_seq()));
         }
@@ -297,7 +283,7 @@ impl AttributeCache {
     pub(crate) fn stamp_request(&self) -> RequestStamp {
         let epoch = self.mutation_seq.load(Ordering::Acquire);
         let at = Instant::now();
-        RequestStamp { epoch, at, received: at, wall: wall_clock(), origin: file::ReplyOrigin::Source }
+        RequestStamp { epoch, at, received: at, wall: self.context.clock.now(), origin: file::ReplyOrigin::Source }
     }
 
     /// Advances the mutation sequence number and returns the new value.
@@ -316,7 +302,7 @@ impl AttributeCache {
         let key = self.key_of(id);
         if let Some(file) = self.table.get(key) {
             if file.kind() == attributes.kind {
-                self.observe(&file, &mut file.state(), (attributes, stamp), origin);
+                self.observe_or_confirm(&file, &mut file.state(), (attributes, stamp), origin);
                 return file;
             }
             // The source has reused the filehandle for another object.
@@ -354,13 +340,6 @@ impl AttributeCache {
             (state.asked, state.epoch) = (None, floor);
         }
         file
-    }
-
-    /// As [`AttributeCache::admit`], for a reply that has bypassed the file owner. A grant for the same version stays.
-    pub(crate) fn admit_from_source(&self, info: &ObjectInfo, stamp: RequestStamp) -> Arc<CachedFile> {
-        let confirm = |file: &Arc<CachedFile>| self.confirm_grant(file, &mut file.state(), &info.attributes, stamp);
-        let confirmed = self.table.get(self.key_of(&info.id)).filter(confirm);
-        confirmed.unwrap_or_else(|| self.admit(&info.id, &info.attributes, stamp, &info.attributes_from))
     }
 
     /// The object with this filehandle, if it is cached.
@@ -417,7 +396,33 @@ impl AttributeCache {
         target: LookupTarget,
         options: LookupOptions,
     ) -> Result<ObjectInfo, SourceError> {
-        self.context.remote.lookup_attributes(&for_client(user), &target, options).await?.object
+        self.lookup(user, &target, options).await?.object
+    }
+
+    /// Looks up one target at its file owner, or else at the source. An owner never answers an `open` from a stale entry,
+    /// because this node may still reach the source. If it does not, it asks for that entry.
+    pub(crate) async fn lookup(
+        &self,
+        user: &Credentials,
+        target: &LookupTarget,
+        options: LookupOptions,
+    ) -> Result<LookupResult, SourceError> {
+        let (remote, ctx) = (&self.context.remote, for_client(user));
+        let reply = remote.lookup_attributes(&ctx, target, options).await;
+        let is_unanswered = matches!(
+            reply,
+            Err(SourceError::Unavailable) | Ok(LookupResult { object: Err(SourceError::Unavailable), .. })
+        );
+        let (LookupTarget::Object(id) | LookupTarget::Name(id, _)) = target;
+        let may_be_stale = || {
+            remote.health() == Health::Down
+                && !self.context.policy().serve_stale.is_zero()
+                && !self.context.ownership.is_owner(FileKey::of_digest(self.key_of(id)))
+        };
+        if is_unanswered && options.open && may_be_stale() {
+            return remote.lookup_attributes(&ctx, target, LookupOptions { open: false, ..options }).await;
+        }
+        reply
     }
 
     /// Looks up one target at the source itself, bypassing the file owner.
@@ -456,7 +461,7 @@ impl AttributeCache {
         let cached = cached.filter(|file| file.is(&info.id) && file.kind() == info.attributes.kind);
         let file = match cached {
             Some(file) => {
-                self.observe(file, &mut file.state(), (&info.attributes, stamp), &info.attributes_from);
+                self.observe_or_confirm(file, &mut file.state(), (&info.attributes, stamp), &info.attributes_from);
                 file.clone()
             }
             None => self.admit(&info.id, &info.attributes, stamp, &info.attributes_from),

@@ -4,21 +4,20 @@
 //! change of the object. Such refusals are served only while the source has repeated one of them within the last
 //! second, so a source that stays read-only gets one call a second and not one for each file.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Instant};
 
 use forebay_vfs::{
     AccessMask, Credentials, FileAttributes, FileKind, SourceError,
-    remote::{LookupOptions, LookupTarget},
+    internal::Client,
+    remote::{LookupOptions, LookupTarget, ObjectInfo},
     volume::AccessAndAttributes,
 };
 
 use super::{AttributeCache, horizons::Horizon};
 use crate::{
     context::Miss,
-    file::{CachedFile, CoarseTime, FileState, digest},
+    file::{CachedFile, CoarseHorizon, CoarseTime, FileState, Freshness, digest},
+    freshness::Operation,
     policy::OPEN_VALIDITY,
 };
 
@@ -28,7 +27,7 @@ pub(super) struct Refusals {
     /// Until when they may be served, by a hash of the user ID. One user's refusal may outlast another's.
     confirmed: [Horizon; 31],
     /// Those requested before this time are void, because one of them has ended.
-    lifted: parking_lot::Mutex<Option<CoarseTime>>,
+    lifted: CoarseHorizon,
 }
 
 impl Refusals {
@@ -63,15 +62,22 @@ impl AttributeCache {
         if mask.write || !mode_allows_write(user, &state.attributes) {
             return Some(mask);
         }
-        let lifted = self.refusals.lifted.lock().unwrap_or(CoarseTime::NEVER);
-        state.access(digest(user), lifted).filter(|_| self.refusals.confirmed(user).covers(now))
+        state.access(digest(user), self.refusals.lifted.get()).filter(|_| self.refusals.confirmed(user).covers(now))
+    }
+
+    /// Whether a user may be able to modify a file. Without an access mask, the group bits stand for an ACL.
+    pub(crate) fn may_modify(&self, user: &Credentials, file: &CachedFile, state: &FileState, now: Instant) -> bool {
+        match state.access(digest(user), self.access_cutoff(file, now)) {
+            Some(mask) => mask.write,
+            None => mode_allows_write(user, &state.attributes) || state.attributes.mode & 0o020 != 0,
+        }
     }
 
     /// Caches the mask in the reply to a request that was sent at `sent`.
     pub(super) fn cache_access(&self, user: &Credentials, state: &mut FileState, mask: AccessMask, sent: Instant) {
         let was_refused = state.access(digest(user), CoarseTime::NEVER).is_some_and(|before| !before.write);
         if mask.write && was_refused {
-            *self.refusals.lifted.lock() = Some(CoarseTime::at(sent + Duration::from_secs(1)));
+            self.refusals.lifted.advance(CoarseTime::after(sent));
         } else if !mask.write && mode_allows_write(user, &state.attributes) {
             self.refusals.confirmed(user).advance(Instant::now() + OPEN_VALIDITY);
         }
@@ -83,22 +89,30 @@ impl AttributeCache {
         &self,
         user: &Credentials,
         file: &Arc<CachedFile>,
-    ) -> Result<AccessMask, SourceError> {
+    ) -> Result<ObjectInfo, SourceError> {
         let (stamp, options) = (self.stamp_request(), LookupOptions { access: true, ..LookupOptions::default() });
         let reply = self.lookup_at_source(user, LookupTarget::Object(file.id()), options).await;
         let info = reply.and_then(|reply| reply.object).map_err(|error| self.mark_if_stale(file, error))?;
         self.admit_with_access(user, &info, Some(file), stamp);
-        info.access.ok_or(SourceError::UNSUPPORTED)
+        Ok(info)
     }
 
-    /// The oldest request time for which an access mask is still valid. Masks last for the maximum attribute timeout.
+    /// The oldest request time for which an access mask is still valid. Masks last for the maximum attribute timeout,
+    /// or until a refresh.
     pub(crate) fn access_cutoff(&self, file: &CachedFile, now: Instant) -> CoarseTime {
-        now.checked_sub(self.context.policy().max_timeout(file.kind())).map_or(CoarseTime::NEVER, CoarseTime::at)
+        let oldest = now.checked_sub(self.context.policy().max_timeout(file.kind()));
+        oldest.map_or(CoarseTime::NEVER, CoarseTime::at).max(self.horizons.permissions())
     }
 
-    /// A user's access mask, if it is cached and valid.
-    pub(crate) fn access_now(&self, user: &Credentials, file: &CachedFile) -> Option<AccessMask> {
-        self.with_access(user, file, |access, _| access)
+    /// A user's access mask, if it is cached and valid for a call that `began` then.
+    pub(crate) fn access_now(
+        &self,
+        user: &Credentials,
+        file: &CachedFile,
+        operation: Operation,
+        began: Instant,
+    ) -> Option<AccessMask> {
+        self.with_access(user, file, (operation, began), |access, _| access)
     }
 
     /// Combines [`AttributeCache::access_now`] and [`AttributeCache::attributes_now`].
@@ -106,8 +120,9 @@ impl AttributeCache {
         &self,
         user: &Credentials,
         file: &CachedFile,
+        client: Client,
     ) -> Option<AccessAndAttributes> {
-        self.with_access(user, file, |access, state| AccessAndAttributes {
+        self.with_access(user, file, (self.stat(client), Instant::now()), |access, state| AccessAndAttributes {
             may: access,
             attributes: Some(self.client_attributes(state, state.attributes.clone())),
         })
@@ -117,14 +132,14 @@ impl AttributeCache {
         &self,
         user: &Credentials,
         file: &CachedFile,
+        (operation, began): (Operation, Instant),
         build: impl FnOnce(AccessMask, &FileState) -> T,
     ) -> Option<T> {
-        let now = Instant::now();
         let state = file.state();
-        if !self.is_hit(file, &state, now) {
+        if !self.is_hit(file, &state, operation, began) {
             return None;
         }
-        Some(build(self.cached_access(user, file, &state, now)?, &state))
+        Some(build(self.cached_access(user, file, &state, began)?, &state))
     }
 
     /// As [`AttributeCache::attributes_since`], for a user's access mask.
@@ -139,35 +154,59 @@ impl AttributeCache {
         self: &Arc<Self>,
         user: &Credentials,
         file: &Arc<CachedFile>,
+        operation: Operation,
+        began: Instant,
     ) -> Result<AccessMask, SourceError> {
-        match self.access_now(user, file) {
-            Some(mask) => Ok(mask),
-            None => self.context.share((Miss::Access, file.key(), user), || self.fetch_access(user, file)).await,
-        }
-    }
-
-    async fn fetch_access(&self, user: &Credentials, file: &Arc<CachedFile>) -> Result<AccessMask, SourceError> {
-        if let Some(mask) = self.access_now(user, file) {
+        if let Some(mask) = self.access_now(user, file, operation, began) {
             return Ok(mask);
         }
-        let stamp = self.stamp_request();
-        let info = self
-            .lookup_attributes(
-                user,
-                LookupTarget::Object(file.id()),
-                LookupOptions { access: true, ..LookupOptions::default() },
-            )
-            .await;
-        let info = match info {
-            Err(SourceError::Unavailable) => {
-                let state = file.state();
-                let cached =
-                    state.access(digest(user), CoarseTime::NEVER).filter(|_| self.may_serve_stale(file, &state));
-                return cached.ok_or(SourceError::Unavailable);
+        // A directory is revalidated far more often than its masks expire, and all users share that request.
+        let lacks_only_attributes = file.kind() == FileKind::Directory
+            && self.context.policy().caches_attributes()
+            && self.has_reusable_access(user, file, began);
+        if lacks_only_attributes {
+            if self.revalidate(user, file, operation, began).await?.is_stale {
+                return self.stale_access(user, file, operation);
             }
-            Err(error) => return Err(self.mark_if_stale(file, error)),
-            Ok(info) => info,
-        };
+            if let Some(mask) = self.access_now(user, file, operation, began) {
+                return Ok(mask);
+            }
+        }
+        let fetch = || self.fetch_access(user, file, operation);
+        let fetched = self.context.share((Miss::Access, file.key(), user), fetch).await;
+        if fetched == Err(SourceError::Unavailable) { self.stale_access(user, file, operation) } else { fetched }
+    }
+
+    /// Whether the user's mask is cached, and a revalidation that finds no change would leave it.
+    fn has_reusable_access(&self, user: &Credentials, file: &CachedFile, now: Instant) -> bool {
+        let state = file.state();
+        state.version.is_stable() && state.asked.is_some() && self.cached_access(user, file, &state, now).is_some()
+    }
+
+    fn stale_access(
+        &self,
+        user: &Credentials,
+        file: &CachedFile,
+        operation: Operation,
+    ) -> Result<AccessMask, SourceError> {
+        let state = file.state();
+        let cached = state.access(digest(user), CoarseTime::NEVER);
+        cached.filter(|_| self.answers_in_outage(file, &state, operation)).ok_or(SourceError::Unavailable)
+    }
+
+    async fn fetch_access(
+        &self,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+        operation: Operation,
+    ) -> Result<AccessMask, SourceError> {
+        if let Some(mask) = self.access_now(user, file, operation, Instant::now()) {
+            return Ok(mask);
+        }
+        let open = file.kind() == FileKind::Directory && self.need(&file.state(), operation) == Freshness::Recent;
+        let (stamp, options) = (self.stamp_request(), LookupOptions { access: true, open, read: 0 });
+        let info = self.lookup_attributes(user, LookupTarget::Object(file.id()), options).await;
+        let info = info.map_err(|error| self.mark_if_stale(file, error))?;
         self.admit_with_access(user, &info, Some(file), stamp);
         info.access.ok_or(SourceError::UNSUPPORTED)
     }

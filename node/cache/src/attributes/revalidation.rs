@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Instant};
 use forebay_telemetry::trace;
 use forebay_vfs::{
     Credentials, FileAttributes, SourceError,
+    internal::{CHANGE_OFFSETS, Client},
     remote::{AttributeSource, LookupOptions, LookupTarget},
 };
 
@@ -12,7 +13,8 @@ use super::AttributeCache;
 use crate::{
     context::Miss,
     file::{CachedFile, FileState, Freshness, Validated},
-    for_client,
+    freshness::{Operation, Verdict},
+    policy::OPEN_VALIDITY,
     single_flight::{self, Flight},
 };
 
@@ -26,18 +28,15 @@ impl AttributeCache {
         let stamp = self.stamp_request();
         let reply = self.lookup_at_source(user, LookupTarget::Object(file.id()), LookupOptions::default()).await;
         let object = reply.and_then(|reply| reply.object).map_err(|error| self.mark_if_stale(file, error))?;
-        let mut state = file.state();
-        if !self.confirm_grant(file, &mut state, &object.attributes, stamp) {
-            self.observe(file, &mut state, (&object.attributes, stamp), &object.attributes_from);
-        }
+        self.observe_or_confirm(file, &mut file.state(), (&object.attributes, stamp), &object.attributes_from);
         Ok(object.attributes)
     }
 
     /// The cached attributes, if they are valid.
-    pub(crate) fn attributes_now(&self, file: &CachedFile) -> Option<FileAttributes> {
+    pub(crate) fn attributes_now(&self, file: &CachedFile, client: Client) -> Option<FileAttributes> {
         let now = Instant::now();
         let state = file.state();
-        let fresh = self.is_hit(file, &state, now);
+        let fresh = self.is_hit(file, &state, self.stat(client), now);
         fresh.then(|| self.client_attributes(&state, state.attributes.clone()))
     }
 
@@ -59,8 +58,6 @@ impl AttributeCache {
     /// The change attribute of [`AttributeCache::client_attributes`].
     #[inline]
     pub(crate) fn client_change(&self, state: &FileState, change: u64) -> u64 {
-        /// Half of the shortest clock tick, so that the values of different ticks never collide.
-        const CHANGE_OFFSETS: u64 = 500_000;
         if state.may_hide_change() {
             return state.disguise(change);
         }
@@ -74,58 +71,88 @@ impl AttributeCache {
         self: &Arc<Self>,
         user: &Credentials,
         file: &Arc<CachedFile>,
+        client: Client,
     ) -> Result<FileAttributes, SourceError> {
-        let attributes = self.revalidate(user, file, Freshness::Timeout).await?;
-        Ok(self.client_attributes(&file.state(), attributes))
+        let validated = self.revalidate(user, file, self.stat(client), Instant::now()).await?;
+        Ok(self.client_attributes(&file.state(), validated.attributes))
     }
 
-    /// Returns attributes that satisfy `need`: from the cache, from a request in flight, or from a new request.
+    /// Returns attributes for an operation that `began` then: from the cache, from a request in flight, or from a new
+    /// request.
     pub(crate) async fn revalidate(
         self: &Arc<Self>,
         user: &Credentials,
         file: &Arc<CachedFile>,
-        need: Freshness,
-    ) -> Result<FileAttributes, SourceError> {
-        self.revalidate_or_stale(user, file, need).await.map(|validated| validated.attributes)
-    }
-
-    /// As [`AttributeCache::revalidate`], with what the validation has proved.
-    pub(crate) async fn revalidate_or_stale(
-        self: &Arc<Self>,
-        user: &Credentials,
-        file: &Arc<CachedFile>,
-        need: Freshness,
-    ) -> Result<Validated, SourceError> {
-        self.revalidate_since(user, file, need, Instant::now()).await
-    }
-
-    /// As [`AttributeCache::revalidate_or_stale`], for an operation that `began` earlier.
-    pub(crate) async fn revalidate_since(
-        self: &Arc<Self>,
-        user: &Credentials,
-        file: &Arc<CachedFile>,
-        need: Freshness,
+        operation: Operation,
         began: Instant,
     ) -> Result<Validated, SourceError> {
-        if need == Freshness::Now {
+        let need = {
+            let state = file.state();
+            match self.verdict(file, &state, operation, began) {
+                Verdict::Gone => return Err(SourceError::Stale),
+                Verdict::Revalidate(need) => need,
+                Verdict::Serve | Verdict::ServeAndConfirm | Verdict::ServeStale => return Ok(cached(&state, began)),
+            }
+        };
+        Box::pin(self.request(user, file, (operation, need), began)).await
+    }
+
+    /// As [`AttributeCache::revalidate`], after the verdict that it needs a request.
+    pub(crate) async fn request(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+        (operation, need): (Operation, Freshness),
+        began: Instant,
+    ) -> Result<Validated, SourceError> {
+        self.context.counters.revalidations.increment(1);
+        let requested = match need {
+            Freshness::Now => self.request_at_source(user, file).await,
+            _ => match self.request_at_owner(user, file, (operation, need), began).await {
+                // The file owner's entry is stale, or it has applied the rule of an earlier release.
+                Ok(validated) if need == Freshness::Recent && validated.requested_at + OPEN_VALIDITY <= began => {
+                    self.request_at_source(user, file).await
+                }
+                requested => requested,
+            },
+        };
+        requested.or_else(|error| self.or_stale(file, operation, error))
+    }
+
+    /// Revalidates at the source itself, and caches the user's access mask too.
+    async fn request_at_source(&self, user: &Credentials, file: &Arc<CachedFile>) -> Result<Validated, SourceError> {
+        let request = || async {
+            let requested_at = Instant::now();
+            let attributes = self.access_at_source(user, file).await?.attributes;
+            Ok(Validated { attributes, is_stable: false, is_stale: false, need: Freshness::Now, requested_at })
+        };
+        self.context.share((Miss::AtSource, file.key(), user), request).await
+    }
+
+    async fn request_at_owner(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+        (operation, need): (Operation, Freshness),
+        began: Instant,
+    ) -> Result<Validated, SourceError> {
+        if need == Freshness::Open {
             // All callers that arrive during one request share the next.
             let earlier = file.state().flight().filter(|(sent, _)| *sent < began).map(|(_, flight)| flight.clone());
             if let Some(earlier) = earlier
                 && earlier.await.is_err_and(|error| error == SourceError::Unavailable)
             {
-                return self.stale_after(file, SourceError::Unavailable);
+                return Err(SourceError::Unavailable);
             }
         }
         let mut may_join = true;
         loop {
             let (flight, joined) = {
                 let mut state = file.state();
-                if state.gone {
-                    return Err(SourceError::Stale);
-                }
-                if self.is_valid(file, &state, need, began) {
-                    let (attributes, is_stable) = (state.attributes.clone(), state.version.is_stable());
-                    return Ok(Validated { attributes, is_stable, is_stale: false, need });
+                match self.verdict(file, &state, operation, began) {
+                    Verdict::Gone => return Err(SourceError::Stale),
+                    Verdict::Serve => return Ok(cached(&state, began)),
+                    _ => {}
                 }
                 // A request in flight can be joined if it was sent recently enough.
                 let is_recent_enough =
@@ -140,49 +167,34 @@ impl AttributeCache {
                     }
                 }
             };
-            if may_join {
-                self.context.counters.revalidations.increment(1);
-            }
             match flight.await {
                 // It was sent after this call began. The age of an owner's grant does not show that.
-                Ok(validated) if need == Freshness::Now && validated.need == need => return Ok(validated),
+                Ok(validated) if need == Freshness::Open && validated.need == need => return Ok(validated),
                 // The reply may have been invalidated in transit, so the entry is checked again.
                 Ok(_) if joined => may_join = false,
-                Ok(validated) => return Ok(validated),
                 // The source may have refused only the other user.
                 Err(SourceError::Errno(libc::EACCES | libc::EPERM)) if joined => {
                     let retry = || self.spawn_revalidation(user, file, need, Instant::now());
-                    let retried = self.context.share((Miss::Attributes(need), file.key(), user), retry).await;
-                    return retried.or_else(|error| self.stale_after(file, error));
+                    return self.context.share((Miss::Attributes(need), file.key(), user), retry).await;
                 }
-                Err(error) => return self.stale_after(file, error),
+                result => return result,
             }
         }
     }
 
-    fn stale_after(&self, file: &CachedFile, error: SourceError) -> Result<Validated, SourceError> {
-        Ok(Validated {
-            attributes: self.or_stale(file, Err(error))?,
-            is_stable: false,
-            is_stale: true,
-            need: Freshness::Timeout,
-        })
-    }
-
-    /// Returns `result`, or the cached attributes if the source is unreachable and the policy allows stale ones.
+    /// Returns `error`, or the cached attributes if the source is unreachable and they may answer the operation then.
     pub(crate) fn or_stale(
         &self,
         file: &CachedFile,
-        result: Result<FileAttributes, SourceError>,
-    ) -> Result<FileAttributes, SourceError> {
-        if result == Err(SourceError::Unavailable) {
-            let state = file.state();
-            if self.may_serve_stale(file, &state) {
-                self.context.counters.stale.increment(1);
-                return Ok(state.attributes.clone());
-            }
+        operation: Operation,
+        error: SourceError,
+    ) -> Result<Validated, SourceError> {
+        let state = file.state();
+        if error != SourceError::Unavailable || !self.answers_in_outage(file, &state, operation) {
+            return Err(error);
         }
-        result
+        self.context.counters.stale.increment(1);
+        Ok(Validated { is_stable: false, is_stale: true, ..cached(&state, Instant::now()) })
     }
 
     /// Starts a revalidation as a task, which continues if its callers are cancelled.
@@ -193,12 +205,12 @@ impl AttributeCache {
         need: Freshness,
         began: Instant,
     ) -> Flight<Validated> {
-        let (this, file, ctx) = (self.clone(), file.clone(), for_client(user));
+        let (this, file, user) = (self.clone(), file.clone(), user.clone());
         single_flight::spawn(trace::propagate(async move {
             let stamp = this.stamp_request();
-            // A file owner takes an open with ACCESS for a certain one.
-            let options = LookupOptions { open: need != Freshness::Timeout, access: need == Freshness::Now, read: 0 };
-            let reply = this.context.remote.lookup_attributes(&ctx, &LookupTarget::Object(file.id()), options).await;
+            // A file owner takes an open with ACCESS for an OPEN, and one without for a stateless open.
+            let options = LookupOptions { open: need != Freshness::Timeout, access: need == Freshness::Open, read: 0 };
+            let reply = this.lookup(&user, &LookupTarget::Object(file.id()), options).await;
             let reply = reply.and_then(|reply| reply.object).map(|reply| (reply.attributes, reply.attributes_from));
             let (result, origin) = match reply {
                 Ok((attributes, origin)) => (Ok(attributes), origin),
@@ -226,6 +238,7 @@ impl AttributeCache {
                 attributes,
                 is_stale: false,
                 need,
+                requested_at: reply_stamp.at,
             })
         }))
     }
@@ -243,4 +256,10 @@ impl AttributeCache {
         // Voids the validation of the pages that list the object.
         self.next_mutation_seq();
     }
+}
+
+/// The attributes of an entry that answers a call which `began` then.
+fn cached(state: &FileState, began: Instant) -> Validated {
+    let (attributes, is_stable) = (state.attributes.clone(), state.version.is_stable());
+    Validated { attributes, is_stable, is_stale: false, need: Freshness::Timeout, requested_at: began }
 }

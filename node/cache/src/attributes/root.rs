@@ -97,7 +97,7 @@ impl AttributeCache {
     async fn resolve_root(&self, user: &Credentials) -> Result<Arc<CachedFile>, SourceError> {
         let stamp = self.stamp_request();
         let root = match self.context.remote.root(&for_client(user)).await {
-            Ok(info) => self.admit_from_source(&info, stamp),
+            Ok(info) => self.admit(&info.id, &info.attributes, stamp, &info.attributes_from),
             Err(error @ SourceError::Errno(libc::ENOENT | libc::ENOTDIR)) => return Err(error),
             Err(error) => self.known_root().ok_or(error)?,
         };

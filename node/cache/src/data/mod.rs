@@ -1,6 +1,7 @@
 //! File data: reads from RAM or NVMe, coalesced fetches on a miss, and read-ahead.
 
 mod atime;
+mod confirmation;
 mod fetch_permit;
 mod fill;
 mod open;
@@ -23,17 +24,14 @@ use forebay_vfs::{
 use tokio::sync::Semaphore;
 
 use self::{atime::AtimeTracker, fetch_permit::FetchPermit, fill::Fetched, parts::Touches};
-pub(crate) use self::{
-    open::{Opening, StalePolicy},
-    parts::PART_MAX,
-    prefetch::Guess,
-};
+pub(crate) use self::{parts::PART_MAX, prefetch::Guess};
 use crate::{
-    CHUNK, OnPartition, WaitCause,
+    CHUNK, WaitCause,
     attributes::AttributeCache,
     context::Context,
     file::{CachedFile, ChunkOrigin, Freshness, ReplyOrigin, RequestStamp, Validated},
     for_client,
+    freshness::Operation,
     policy::version_of,
     prefetch::ledger::Item,
     single_flight::{Flight, SingleFlight},
@@ -162,7 +160,7 @@ impl DataCache {
         let now = Instant::now();
         let (version_id, size, has_unread) = {
             let state = file.state();
-            if state.changing > 0 || !self.attributes.is_hit(file, &state, now) {
+            if state.changing > 0 || !self.attributes.is_hit(file, &state, Operation::Read, now) {
                 return None;
             }
             (state.version_id(), state.attributes.size, state.has_unread())
@@ -239,13 +237,14 @@ impl DataCache {
         offset: u64,
         count: usize,
     ) -> Result<(Bytes, bool), SourceError> {
-        let settles_at = file.state().settles_at().filter(|at| *at > Instant::now());
+        let settles_at = file.state().settles_at(|| self.context.clock.now()).filter(|at| *at > Instant::now());
         if let Some(at) = settles_at {
             // Whatever is fetched before the version is stable would be fetched again.
             tokio::time::sleep_until(at.into()).await;
+            let open = (Operation::Open { is_whole: false }, Freshness::Open);
+            Box::pin(self.attributes.request(user, file, open, Instant::now())).await?;
         }
-        let need = if settles_at.is_some() { Freshness::Now } else { Freshness::Timeout };
-        let validated = self.attributes.revalidate_or_stale(user, file, need).await?;
+        let validated = self.attributes.revalidate(user, file, Operation::Read, Instant::now()).await?;
         let version_id = self.usable_version_id(file, &validated);
         let (size, attributes) = (validated.attributes.size, validated.attributes);
         if offset >= size || count == 0 {
@@ -288,9 +287,11 @@ impl DataCache {
             // The reply with these attributes was not cached, so the cached data may be older than they are.
             return None;
         }
-        let may_serve = validated.is_stale && self.context.policy().on_partition == OnPartition::Serve;
-        let is_partitioned = may_serve && self.attributes.may_serve_stale(file, &state);
-        (is_partitioned || self.attributes.is_coherent(file, &state)).then_some(state.version_id())
+        let is_usable = match validated.is_stale {
+            true => self.attributes.answers_in_outage(file, &state, Operation::Read),
+            false => self.attributes.is_coherent(file, &state),
+        };
+        is_usable.then_some(state.version_id())
     }
 
     /// Reads a range within one chunk.

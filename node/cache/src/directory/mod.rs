@@ -1,6 +1,7 @@
 //! READDIR. The source's pages are cached, and served while the directory and the attributes of its entries are valid.
 
 mod lookup;
+mod open;
 mod speculation;
 
 use std::{
@@ -12,6 +13,7 @@ use std::{
 use bytes::Bytes;
 use forebay_vfs::{
     Credentials, DirectoryEntry, EntryObject, FileAttributes, FileKind, ObjectId, SourceError, SourceHandle,
+    internal::Client,
     remote::{LookupOptions, LookupTarget, Page, Purpose, RequestContext},
     volume::{EntrySink, ListLimits},
 };
@@ -26,8 +28,9 @@ use crate::{
     context::Context,
     data::DataCache,
     dir_page::{self, CachedDirPage, Listing, Pages, ValidationStamp},
-    file::{CachedFile, Freshness, RequestStamp, digest},
+    file::{CachedFile, FileState, Freshness, RequestStamp, digest},
     for_client,
+    freshness::{self, Operation},
     policy::{Consistency, LookupCache, version_of},
     resolved::{ResolvedEntry, ResolvedPage},
     single_flight::SingleFlight,
@@ -58,6 +61,25 @@ pub(crate) struct FetchedPage {
 struct InvalidEntries {
     indices: Vec<usize>,
     targets: Vec<LookupTarget>,
+    /// One of them has the one-second rule.
+    is_open: bool,
+}
+
+/// Who reads the attributes in a listing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reader {
+    Client,
+    /// Another cache, which validates opens with them.
+    Cache,
+}
+
+/// What a READDIR asks for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ListRequest {
+    pub(crate) cookie: u64,
+    pub(crate) limits: ListLimits,
+    /// `None`: entries have no attributes.
+    pub(crate) reader: Option<Reader>,
 }
 
 /// Whether an entry's cached attributes have been validated.
@@ -65,6 +87,8 @@ struct InvalidEntries {
 enum EntryValidity<'a> {
     /// They were validated during this call.
     Validated,
+    /// The source is down, so they are used if they may be stale.
+    Stale,
     /// They must not be used.
     Invalid,
     /// They must still be checked. If they are invalid, the file owner's reply in `fresh` is used, or the page's own
@@ -83,11 +107,14 @@ const FRESH_PAGE_MIN: usize = 16 << 10;
 /// How often a call waits for another call's request: once for the page, once for the attributes of its entries.
 const WAITS_MAX: u32 = 2;
 
+/// Its [views](DirectoryCache::view) share all state.
+#[derive(Clone)]
 pub(crate) struct DirectoryCache {
+    client: Client,
     context: Arc<Context>,
     attributes: Arc<AttributeCache>,
     data: Arc<DataCache>,
-    pub(crate) pages: Pages,
+    pub(crate) pages: Arc<Pages>,
     /// Opens in flight, by directory and name.
     opening: SingleFlight<(u128, Bytes), ()>,
     /// Directory pages that are being fetched or revalidated, by directory and cookie.
@@ -96,32 +123,57 @@ pub(crate) struct DirectoryCache {
 
 impl DirectoryCache {
     pub(crate) fn new(context: Arc<Context>, attributes: Arc<AttributeCache>, data: Arc<DataCache>) -> Self {
-        let pages = dir_page::new_pages(context.options().page_bytes_max());
-        Self { context, attributes, data, pages, opening: SingleFlight::default(), listing: SingleFlight::default() }
+        let pages = Arc::new(dir_page::new_pages(context.options().page_bytes_max()));
+        let (opening, listing) = (SingleFlight::default(), SingleFlight::default());
+        Self { client: Client::Reader, context, attributes, data, pages, opening, listing }
     }
 
-    /// Passes the entries after `cookie` to `sink`, within `limits`. Returns `true` at the end of the directory.
-    /// Without `want_files`, entries have no attributes.
+    /// The same cache for another kind of client.
+    pub(crate) fn view(&self, client: Client) -> Self {
+        Self { client, ..self.clone() }
+    }
+
+    /// [`Operation::Attributes`] for this client.
+    #[inline]
+    pub(crate) fn stat(&self) -> Operation {
+        self.attributes.stat(self.client)
+    }
+
+    /// [`Operation::StatelessOpen`] for a user of this client.
+    pub(crate) fn stateless_open(
+        &self,
+        user: &Credentials,
+        file: &CachedFile,
+        state: &FileState,
+        now: Instant,
+    ) -> Operation {
+        let is_writer = self.context.rank(self.client) == Client::Writer;
+        self.data.stateless_open(file, state, is_writer && self.attributes.may_modify(user, file, state, now))
+    }
+
+    /// Passes the requested entries to `sink`. Returns `true` at the end of the directory.
     pub(crate) async fn read_directory(
         self: &Arc<Self>,
         user: &Credentials,
         dir: &Arc<CachedFile>,
-        cookie: u64,
-        limits: impl Into<ListLimits>,
-        want_files: bool,
+        request: ListRequest,
         sink: EntrySink<'_>,
     ) -> Result<bool, SourceError> {
         if dir.kind() != FileKind::Directory {
             return Err(SourceError::Errno(libc::ENOTDIR));
         }
-        let access = self.attributes.access(user, dir).await?;
+        let began = Instant::now();
+        let access = self.attributes.access(user, dir, self.stat(), began).await?;
         if !access.read {
             return Err(SourceError::Errno(libc::EACCES));
         }
         // The source returns only names to a user without search permission, so such a page is not cached for others.
         let is_shareable = access.execute;
-        self.attributes.revalidate(user, dir, Freshness::Timeout).await?;
-        let ListLimits { entries: max, bytes } = limits.into();
+        if self.attributes.revalidate(user, dir, self.stat(), began).await?.is_stale {
+            return self.list_stale(dir, request, is_shareable, sink);
+        }
+        let ListRequest { cookie, limits: ListLimits { entries: max, bytes }, reader } = request;
+        let want_files = reader.is_some();
         // Entries beyond what fits in the reply would be resolved in vain.
         let likely = (bytes / ENTRY_BYTES).max(REVALIDATE_MAX);
         let (mut cookie, mut taken) = (cookie, 0);
@@ -130,9 +182,9 @@ impl DirectoryCache {
             if is_shareable && self.context.policy().consistency != Consistency::Strict { WAITS_MAX } else { 0 };
         loop {
             let mut cached =
-                if is_shareable { self.part_now(dir, cookie, likely.min(max - taken).max(1)) } else { None };
-            let invalid = match &cached {
-                Some((resolved, _)) if want_files => self.invalid_entries(resolved),
+                if is_shareable { self.part_now(dir, cookie, likely.min(max - taken).max(1), began) } else { None };
+            let invalid = match (&cached, reader) {
+                (Some((resolved, _)), Some(reader)) => self.invalid_entries(resolved, reader),
                 _ => InvalidEntries::default(),
             };
             // Fetching the page again is cheaper than revalidating many entries, unless it is listed repeatedly.
@@ -168,12 +220,13 @@ impl DirectoryCache {
                         Err(SourceError::Stale) if let Some(page) = outdated => {
                             return self.list_removed(&page, want_files, sink);
                         }
+                        Err(SourceError::Unavailable) => return self.list_stale(dir, request, is_shareable, sink),
                         fetched => fetched?,
                     }
                 }
             };
             let fresh = if was_cached {
-                self.fetch_attributes(&for_client(user), &invalid.targets).await
+                self.fetch_attributes(&for_client(user), &invalid).await
             } else {
                 Some(FreshAttributes::new())
             };
@@ -208,6 +261,46 @@ impl DirectoryCache {
         }
     }
 
+    /// Lists a cached page while the source is unreachable, if the policy allows it.
+    fn list_stale(
+        &self,
+        dir: &CachedFile,
+        ListRequest { mut cookie, limits, reader }: ListRequest,
+        is_shareable: bool,
+        sink: EntrySink<'_>,
+    ) -> Result<bool, SourceError> {
+        self.attributes.or_stale(dir, self.stat(), SourceError::Unavailable)?;
+        let version_id = dir.state().version_id();
+        loop {
+            let part = self.pages.get(&(dir.key(), version_id, cookie)).filter(|_| is_shareable);
+            let resolve = |key: Result<u128, _>| {
+                key.map_or_else(|error| Some(Err(error)), |key| self.attributes.table.peek(key).map(Ok))
+            };
+            let page = part.and_then(|part| part.resolve(limits.entries.max(1), resolve));
+            let page = page.ok_or(SourceError::Unavailable)?;
+            let mut last = cookie;
+            for entry in page.entries() {
+                let (index, next) = (entry.index, entry.cookie);
+                if self.list_entry(entry, reader.is_some(), EntryValidity::Stale, sink).is_break() {
+                    self.cache_rest(dir, (Some(version_id), last), &page, index);
+                    return Ok(false);
+                }
+                last = next;
+            }
+            match page.rest() {
+                Some(index) => self.cache_rest(dir, (Some(version_id), last), &page, index),
+                None if page.page.eof => return Ok(true),
+                // The page has only hidden entries.
+                None if last == cookie => {
+                    cookie = page.page.last;
+                    continue;
+                }
+                None => {}
+            }
+            return Ok(false);
+        }
+    }
+
     /// Lists the cached names of a directory that has vanished within its attribute timeout, because Linux does not retry
     /// READDIR. A later call would fail, so this one must reach the end.
     fn list_removed(&self, page: &ResolvedPage, want_files: bool, sink: EntrySink<'_>) -> Result<bool, SourceError> {
@@ -237,15 +330,14 @@ impl DirectoryCache {
         // Other nodes' objects are not revalidated, because every node walks the tree.
         let is_current = |(page, _): &(ResolvedPage, u64)| {
             let now = Instant::now();
-            page.files().filter(|(_, file)| self.context.ownership.is_owner(file.cluster_key())).all(|(_, file)| {
-                let state = file.state();
-                !state.gone && self.attributes.is_valid(file, &state, Freshness::Timeout, now)
-            })
+            page.files()
+                .filter(|(_, file)| self.context.ownership.is_owner(file.cluster_key()))
+                .all(|(_, file)| self.attributes.verdict(file, &file.state(), Operation::Read, now).is_hit())
         };
         match self.page_now(dir, cookie).filter(|page| !refetch && is_current(page)) {
             Some((resolved, _)) => Ok(resolved),
             None => {
-                let is_shareable = self.attributes.access(user, dir).await?.execute;
+                let is_shareable = self.attributes.access(user, dir, self.stat(), Instant::now()).await?.execute;
                 Ok(self.fetch_page(&for_client(user), dir, (cookie, PAGE_BYTES), is_shareable, false).await?.page)
             }
         }
@@ -281,14 +373,15 @@ impl DirectoryCache {
     async fn fetch_attributes(
         self: &Arc<Self>,
         ctx: &RequestContext,
-        targets: &[LookupTarget],
+        InvalidEntries { targets, is_open, .. }: &InvalidEntries,
     ) -> Option<FreshAttributes> {
         let (mut fresh, mut has_vanished) = (FreshAttributes::new(), false);
         if targets.is_empty() {
             return Some(fresh);
         }
         let stamp = self.attributes.stamp_request();
-        let replies = self.context.remote.lookup_attributes_many(ctx, targets, LookupOptions::default()).await;
+        let options = LookupOptions { open: *is_open, ..LookupOptions::default() };
+        let replies = self.context.remote.lookup_attributes_many(ctx, targets, options).await;
         for reply in replies.unwrap_or_default() {
             match reply.and_then(|reply| reply.object) {
                 Ok(object) => {
@@ -303,22 +396,26 @@ impl DirectoryCache {
     }
 
     /// The entries of a page that need revalidation.
-    fn invalid_entries(&self, resolved: &ResolvedPage) -> InvalidEntries {
+    fn invalid_entries(&self, resolved: &ResolvedPage, reader: Reader) -> InvalidEntries {
         let mut invalid = InvalidEntries::default();
 
         // The stamp is taken before any entry is checked, so that the next call detects a concurrent change.
-        let (stamp, now, policy) = (self.validation_stamp(), Instant::now(), self.context.policy());
+        let stamp = self.validation_stamp().filter(|_| reader == Reader::Client);
+        let (now, policy) = (Instant::now(), self.context.policy());
         if stamp.is_some_and(|stamp| resolved.page.is_validated(&resolved.indices(), stamp, now)) {
             return invalid;
         }
         let mut until = now + policy.max_timeout(FileKind::Regular);
         for (index, file) in resolved.files() {
             let state = file.state();
-            if state.has_names() && self.attributes.is_valid(file, &state, Freshness::Timeout, now) {
-                until = until.min(state.valid_until(&policy).unwrap_or(now));
+            let operation = self.entry_operation(file, &state, reader);
+            let need = freshness::need(&state, operation, &policy, false, now);
+            if state.has_names() && self.attributes.verdict(file, &state, operation, now).is_hit() {
+                until = until.min(state.fresh_until(&policy, need).unwrap_or(now));
             } else {
                 invalid.indices.push(index);
                 invalid.targets.push(LookupTarget::Object(file.id()));
+                invalid.is_open |= need == Freshness::Recent;
             }
         }
         if let Some(stamp) = stamp.filter(|_| invalid.indices.is_empty()) {
@@ -327,10 +424,19 @@ impl DirectoryCache {
         invalid
     }
 
+    fn entry_operation(&self, file: &CachedFile, state: &FileState, reader: Reader) -> Operation {
+        match (reader, file.kind()) {
+            (Reader::Cache, FileKind::Regular) => {
+                self.data.stateless_open(file, state, self.context.rank(self.client) == Client::Writer)
+            }
+            _ => self.stat(),
+        }
+    }
+
     fn validation_stamp(&self) -> Option<ValidationStamp> {
         let ownership = self.context.ownership.stamp()?;
         let (mutation_seq, admitted) = self.attributes.generation();
-        Some(ValidationStamp { ownership, mutation_seq, admitted })
+        Some(ValidationStamp { ownership, mutation_seq, admitted, directories: self.need() })
     }
 
     /// Whether a page is listed from its start within `acregmin` of its fetch. Continuing in the middle of a page does
@@ -347,15 +453,14 @@ impl DirectoryCache {
     /// A cached page and the directory's version ID, if the directory is valid and the page's objects are cached.
     /// Their attributes may need revalidation.
     pub(crate) fn page_now(&self, dir: &CachedFile, cookie: u64) -> Option<(ResolvedPage, u64)> {
-        self.part_now(dir, cookie, usize::MAX)
+        self.part_now(dir, cookie, usize::MAX, Instant::now())
     }
 
-    /// As [`DirectoryCache::page_now`], for the first `limit` entries.
-    fn part_now(&self, dir: &CachedFile, cookie: u64, limit: usize) -> Option<(ResolvedPage, u64)> {
-        let now = Instant::now();
+    /// As [`DirectoryCache::page_now`], for the first `limit` entries and a call that began at `now`.
+    fn part_now(&self, dir: &CachedFile, cookie: u64, limit: usize, now: Instant) -> Option<(ResolvedPage, u64)> {
         let version_id = {
             let state = dir.state();
-            if state.changing > 0 || !self.attributes.is_valid(dir, &state, Freshness::Timeout, now) {
+            if state.changing > 0 || !self.attributes.verdict(dir, &state, self.stat(), now).is_hit() {
                 return None;
             }
             state.version_id()
@@ -510,6 +615,9 @@ impl DirectoryCache {
         let attributes = match validity {
             _ if !want_files => None,
             EntryValidity::Invalid => None,
+            EntryValidity::Stale => {
+                self.attributes.answers_in_outage(file, &state, self.stat()).then_some(&state.attributes)
+            }
             EntryValidity::Validated if is_valid => Some(&state.attributes),
             _ if is_valid && self.attributes.is_coherent(file, &state) => Some(&state.attributes),
             EntryValidity::Unchecked { is_fresh, fresh } => {

@@ -8,7 +8,7 @@ use forebay_vfs::{
     remote::{LookupOptions, LookupTarget, RequestContext},
 };
 
-use super::{CachedName, DirectoryCache, InvalidEntries, PAGE_BYTES};
+use super::{CachedName, DirectoryCache, InvalidEntries, PAGE_BYTES, Reader};
 use crate::{
     LookupCache,
     dir_page::CachedDirPage,
@@ -54,7 +54,7 @@ impl DirectoryCache {
 
     /// Whether a READDIR of the first page, with attributes, would be a hit.
     pub(crate) fn has_listing(&self, dir: &CachedFile) -> bool {
-        self.page_now(dir, 0).is_some_and(|(page, _)| self.invalid_entries(&page).targets.is_empty())
+        self.page_now(dir, 0).is_some_and(|(page, _)| self.invalid_entries(&page, Reader::Client).targets.is_empty())
     }
 
     pub(crate) fn listing_in_flight(&self, dir: &CachedFile) -> Option<Flight<()>> {
@@ -83,7 +83,11 @@ impl DirectoryCache {
         let needs_own = needs.has(Needs::FRESH) || lacks_names && cached.is_some();
         let cached = cached.filter(|_| !needs_own);
         let invalid_entries = |page: &ResolvedPage| {
-            if needs.has(Needs::LISTING) { self.invalid_entries(page) } else { InvalidEntries::default() }
+            if needs.has(Needs::LISTING) {
+                self.invalid_entries(page, Reader::Client)
+            } else {
+                InvalidEntries::default()
+            }
         };
         let next = |page: &CachedDirPage| (!page.eof).then_some(page.last);
         let cached = cached.map(|page| (invalid_entries(&page), page));
@@ -102,7 +106,7 @@ impl DirectoryCache {
             }
         };
         // A vanished entry makes the client's listing go to the source.
-        let _ = self.fetch_attributes(ctx, &invalid.targets).await;
+        let _ = self.fetch_attributes(ctx, &invalid).await;
         dir.marks.reset();
         Ok(next(&page.page))
     }
@@ -117,7 +121,7 @@ impl DirectoryCache {
         }
     }
 
-    fn is_unlisted(&self, user: &Credentials, dir: &CachedFile, name: &[u8]) -> bool {
+    pub(super) fn is_unlisted(&self, user: &Credentials, dir: &CachedFile, name: &[u8]) -> bool {
         if self.context.policy().lookupcache != LookupCache::All || !self.context.is_prefetching() {
             return false;
         }
@@ -128,7 +132,8 @@ impl DirectoryCache {
     /// Caches the dentry for a name, which is usually a negative one.
     pub(crate) async fn prefetch_name(&self, ctx: &RequestContext, dir: &Arc<CachedFile>, name: &Bytes) {
         let (target, stamp) = (LookupTarget::Name(dir.id(), name.clone()), self.attributes.stamp_request());
-        if let Ok(reply) = self.context.remote.lookup_attributes(ctx, &target, LookupOptions::default()).await {
+        let options = LookupOptions { access: false, ..self.name_options(0) };
+        if let Ok(reply) = self.context.remote.lookup_attributes(ctx, &target, options).await {
             // Only the effect on the cache matters.
             let _ = self.cache_lookup(&ctx.user, dir, name, &reply, stamp).await;
         }

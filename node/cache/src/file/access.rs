@@ -1,7 +1,10 @@
 //! What the source has let each user do with an object: ACCESS results, lookups, and reads of the ACL.
 
 use std::{
-    sync::{Arc, LazyLock},
+    sync::{
+        Arc, LazyLock,
+        atomic::{AtomicU32, Ordering},
+    },
     time::Instant,
 };
 
@@ -42,7 +45,7 @@ impl Proof {
     }
 }
 
-/// A compact time: seconds since one day before the first stamp of this process.
+/// A compact time: ticks since one day before the first stamp of this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CoarseTime(u32);
 
@@ -50,13 +53,34 @@ impl CoarseTime {
     /// Earlier than every other stamp.
     pub const NEVER: Self = Self(0);
 
-    /// Converts an instant, with a resolution of one second.
+    /// Converts an instant, with a resolution of an eighth of a second. The range is 17 years.
     pub fn at(instant: Instant) -> Self {
         static START: LazyLock<Instant> = LazyLock::new(Instant::now);
-        const DAY: u64 = 24 * 60 * 60;
-        let since = instant.saturating_duration_since(*START).as_secs() + DAY;
-        let before = START.saturating_duration_since(instant).as_secs();
-        Self(u32::try_from(since.saturating_sub(before)).unwrap_or(u32::MAX))
+        const TICK_MS: u64 = 125;
+        const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+        let since = instant.saturating_duration_since(*START).as_millis() as u64 + DAY_MS;
+        let before = START.saturating_duration_since(instant).as_millis() as u64;
+        Self(u32::try_from(since.saturating_sub(before) / TICK_MS).unwrap_or(u32::MAX))
+    }
+
+    /// The first time that is certainly later than `instant`.
+    pub(crate) fn after(instant: Instant) -> Self {
+        Self(Self::at(instant).0.saturating_add(1))
+    }
+}
+
+/// A [`CoarseTime`] that only advances, from [`CoarseTime::NEVER`].
+#[derive(Debug, Default)]
+pub(crate) struct CoarseHorizon(AtomicU32);
+
+impl CoarseHorizon {
+    pub(crate) fn advance(&self, to: CoarseTime) {
+        self.0.fetch_max(to.0, Ordering::AcqRel);
+    }
+
+    #[inline]
+    pub(crate) fn get(&self) -> CoarseTime {
+        CoarseTime(self.0.load(Ordering::Acquire))
     }
 }
 

@@ -29,9 +29,9 @@ impl FileState {
     }
 
     /// When a large file that has not been seen to change will have settled.
-    pub(crate) fn settles_at(&self) -> Option<Instant> {
+    pub(crate) fn settles_at(&self, source_time: impl FnOnce() -> i128) -> Option<Instant> {
         let is_quiet = self.epoch == 0 && !self.cold().is_some_and(|cold| cold.has_changed);
         let is_waiting = !self.version.is_stable() && self.attributes.size >= WAIT_SIZE_MIN && is_quiet;
-        (is_waiting && self.is_far_ahead(crate::wall_clock())).then(|| self.window_since + STABLE_AFTER)
+        (is_waiting && self.is_far_ahead(source_time())).then(|| self.window_since + STABLE_AFTER)
     }
 }

@@ -31,7 +31,7 @@ pub enum ReplyOrigin {
 pub struct RequestStamp {
     /// A time no later than the sending of the request.
     pub at: Instant,
-    /// The same moment by the wall clock, in nanoseconds since 1970.
+    /// The same moment by the source's clock, in nanoseconds since 1970.
     pub wall: i128,
     /// When the reply arrived.
     pub received: Instant,

@@ -36,7 +36,6 @@ use crate::for_client;
 use crate::manage::is_deleted;
 use crate::manage::reason;
 use crate::policy::is_stable;
-use crate::wall_clock;
 
 /// The default number of requests in flight.
 pub const PARALLEL: usize = 16;
@@ -160,7 +159,9 @@ impl Warmer<'_> {
             } else if is_present() && !self.target.source.is_tentative(&entry) {
                 self.count_done(&entry, true);
                 present.push(entry);
-            } else if !is_stable(&entry.attributes, wall_clock()) && queue.deferred.len() < DEFERRED_MAX {
+            } else if !is_stable(&entry.attributes, self.target.source.context.clock.now())
+                && queue.deferred.len() < DEFERRED_MAX
+            {
                 queue.deferred.push(entry);
             } else {
                 queue.push(entry);
@@ -308,7 +309,7 @@ impl Warmer<'_> {
 
     /// Whether the cached version is tentative only because the file owner has not revalidated it yet.
     fn can_become_stable(&self, entry: &TreeEntry, object: &ObjectInfo) -> bool {
-        self.target.source.is_tentative(entry) && is_stable(&object.attributes, wall_clock())
+        self.target.source.is_tentative(entry) && is_stable(&object.attributes, self.target.source.context.clock.now())
     }
 
     /// Caches an object and its piggybacked data. Waits while the cache has no room.
@@ -330,7 +331,7 @@ impl Warmer<'_> {
             self.count_failed(&entry, SourceError::Stale);
             return None;
         }
-        if attempt == 1 && !is_stable(&object.attributes, wall_clock()) {
+        if attempt == 1 && !is_stable(&object.attributes, self.target.source.context.clock.now()) {
             // Data of a tentative version would be dropped as soon as the version becomes stable.
             tokio::time::sleep(STABLE_WAIT).await;
             return Some(Job::Open(Box::new(entry), 2));

@@ -12,7 +12,7 @@ use forebay_vfs::{Credentials, SourceError};
 
 use super::{Event, Prefetcher};
 use crate::{
-    Consistency, NO_ENTRY, WaitCause,
+    NO_ENTRY, WaitCause,
     directory::CachedName,
     file::{CachedFile, Needs},
     single_flight::Flight,
@@ -96,9 +96,9 @@ impl Prefetcher {
         object: fn(&T) -> &Arc<CachedFile>,
     ) -> Result<T, SourceError> {
         let (began, parent) = (Instant::now(), Some(&**dir));
-        let dir_missing = self.missing_needs(user, dir, Needs::METADATA | needs & Needs::FRESH, Duration::ZERO);
+        let dir_missing = self.missing_needs(user, dir, Needs::METADATA, Duration::ZERO);
         let mut cause = self.cause(dir, dir_missing);
-        self.on_demand(user, dir, None, SEARCH, dir_missing & Needs::METADATA);
+        self.on_demand(user, dir, None, SEARCH, dir_missing);
         if !dir_missing.is_empty() {
             self.join(self.fetching.get(&dir.key())).await;
         }
@@ -107,11 +107,11 @@ impl Prefetcher {
         {
             self.join(self.fetching.get(&child.key())).await;
         }
-        let mut cached = self.directories.resolve_name(user, dir, name);
+        let mut cached = self.directories.dentry(user, dir, name);
         if let (CachedName::Uncached, Some(listing)) = (&cached, self.directories.listing_in_flight(dir)) {
             cause = Some(WaitCause::Metadata);
             self.join(Some(listing)).await;
-            cached = self.directories.resolve_name(user, dir, name);
+            cached = self.directories.dentry(user, dir, name);
         }
         match &cached {
             CachedName::Positive(file) if !needs.is_empty() => {
@@ -177,10 +177,8 @@ impl Prefetcher {
         let is_data = missing.has(Needs::DATA) && (missing == Needs::DATA || file.is_small());
         Some(match () {
             () if is_data => WaitCause::Data,
-            () if missing.has(Needs::FRESH) && self.context.policy().consistency != Consistency::Scratch => {
-                WaitCause::Open
-            }
-            () if missing.has(Needs::ATTRIBUTES | Needs::FRESH) => WaitCause::Expired,
+            () if missing.has(Needs::FRESH) => WaitCause::Open,
+            () if missing.has(Needs::ATTRIBUTES) => WaitCause::Expired,
             () if missing.has(Needs::LISTING) => WaitCause::Metadata,
             () if missing.has(Needs::ACCESS) => WaitCause::Permissions,
             () => return None,

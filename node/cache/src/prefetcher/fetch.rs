@@ -16,9 +16,10 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::Prefetcher;
 use crate::{
-    data::{Guess, Opening},
+    data::Guess,
     directory::relisting_cost,
-    file::{CachedFile, Freshness, Needs, digest},
+    file::{CachedFile, Needs, digest},
+    freshness::Operation,
     key::Key,
     policy::{REFRESH_SHARE, SMALL_FILE_MAX},
     prefetch::ledger::{CALL_COST, Cost, Item, Mechanism, QUEUE_TIMEOUT},
@@ -76,7 +77,8 @@ fn suffix(name: &[u8]) -> &[u8] {
 impl Prefetcher {
     /// Which of `needs` the cache will not satisfy `margin` from now.
     pub(super) fn missing_needs(&self, user: &Credentials, file: &CachedFile, needs: Needs, margin: Duration) -> Needs {
-        let (at, user, mut missing) = (Instant::now() + margin, digest(user), Needs::NONE);
+        let (at, who, mut missing) = (Instant::now() + margin, digest(user), Needs::NONE);
+        let needs = self.effective(file, needs);
         let mut check = |need: Needs, is_cached: &dyn Fn() -> bool| {
             if needs.has(need) && !is_cached() {
                 missing = missing | need;
@@ -86,16 +88,18 @@ impl Prefetcher {
         if state.gone || state.changing > 0 {
             return Needs::NONE;
         }
-        check(Needs::ATTRIBUTES, &|| self.attributes.is_valid(file, &state, Freshness::Timeout, at));
-        check(Needs::FRESH, &|| {
-            self.attributes.is_valid(file, &state, self.data.freshness_to_open(file, &state, Opening::Possible, at), at)
+        let is_hit = |operation| self.attributes.verdict(file, &state, operation, at).is_hit();
+        check(Needs::ATTRIBUTES, &|| is_hit(Operation::Read));
+        check(Needs::FRESH, &|| match file.kind() {
+            FileKind::Directory => is_hit(self.directories.stat()),
+            _ => is_hit(self.directories.stateless_open(user, file, &state, at)),
         });
-        check(Needs::ACCESS, &|| state.access(user, self.attributes.access_cutoff(file, at)).is_some());
+        check(Needs::ACCESS, &|| state.access(who, self.attributes.access_cutoff(file, at)).is_some());
         if file.kind() == FileKind::Regular && state.attributes.size > 0 {
             check(Needs::DATA, &|| self.data.has_chunk(file, state.version_id(), 0));
         }
         if file.kind() == FileKind::Directory {
-            check(Needs::ALL_NAMES, &|| state.has_all_names(user));
+            check(Needs::ALL_NAMES, &|| state.has_all_names(who));
             drop(state);
             check(Needs::LISTING, &|| self.directories.has_listing(file));
         }
@@ -109,6 +113,8 @@ impl Prefetcher {
         }
         let policy = self.context.policy();
         let margin = match mechanism {
+            // Nothing keeps a directory within the one-second rule while no client uses it.
+            Mechanism::Refresh if self.effective(file, Needs::ATTRIBUTES).has(Needs::FRESH) => return Needs::NONE,
             Mechanism::Refresh => 2 * policy.max_timeout(file.kind()) / REFRESH_SHARE,
             _ => policy.prefetch_margin(file.kind()),
         };
@@ -233,7 +239,9 @@ impl Prefetcher {
 
     /// Whether the cached permissions let a user list a directory, and the listing would stay valid.
     fn may_list(&self, user: &Credentials, dir: &CachedFile) -> bool {
-        self.attributes.access_now(user, dir).is_some_and(|access| access.read && access.execute)
+        self.attributes
+            .access_now(user, dir, Operation::Read, Instant::now())
+            .is_some_and(|access| access.read && access.execute)
             && dir.state().version.is_stable()
     }
 
@@ -263,7 +271,7 @@ impl Prefetcher {
                 options.read = options.read.max(size.min(SMALL_FILE_MAX) as u32);
             }
             options.access |= missing.has(Needs::ACCESS | Needs::DATA);
-            options.open |= self.satisfiable(*needs).has(Needs::FRESH);
+            options.open |= self.effective(file, self.satisfiable(*needs)).has(Needs::FRESH);
             claims.push(claim);
         }
         if claims.is_empty() {

@@ -32,7 +32,7 @@ use crate::{
     context::Context,
     data::DataCache,
     directory::DirectoryCache,
-    file::{CachedFile, Needs, digest},
+    file::{CachedFile, Freshness, Needs, digest},
     key::Key,
     prefetch::{
         activity::{Activity, Probe},
@@ -55,6 +55,8 @@ const HISTORY_RESIZE_FACTOR: u64 = 4;
 /// How long refreshes are collected, so that they share a call.
 const REFRESH_DELAY: Duration = Duration::from_millis(10);
 
+/// Its [views](Prefetcher::view) share all state.
+#[derive(Clone)]
 pub(crate) struct Prefetcher {
     context: Arc<Context>,
     attributes: Arc<AttributeCache>,
@@ -66,7 +68,7 @@ pub(crate) struct Prefetcher {
     probing: SingleFlight<Bytes, ()>,
     calls: Arc<Semaphore>,
     /// No other lock is taken while this one is held.
-    state: Mutex<State>,
+    state: Arc<Mutex<State>>,
 }
 
 /// Users are identified by their digests.
@@ -116,7 +118,7 @@ impl Prefetcher {
         data: Arc<DataCache>,
         directories: Arc<DirectoryCache>,
     ) -> Self {
-        let state = Mutex::new(State {
+        let state = Arc::new(Mutex::new(State {
             history: new_history(&context.options()),
             activity: Cache::new(DIRECTORIES_MAX),
             walks: HashMap::new(),
@@ -124,9 +126,14 @@ impl Prefetcher {
             users: Cache::new(USERS_MAX),
             last_user: None,
             refreshes: HashMap::new(),
-        });
+        }));
         let (fetching, calls) = (SingleFlight::default(), Arc::new(Semaphore::new(CALLS_MAX)));
         Self { context, attributes, data, directories, fetching, probing: SingleFlight::default(), calls, state }
+    }
+
+    /// The same prefetcher for the client of another view of the directories.
+    pub(crate) fn view(&self, directories: Arc<DirectoryCache>) -> Self {
+        Self { directories, ..self.clone() }
     }
 
     pub(crate) fn reconfigure(&self, options: &CachedOptions) {
@@ -148,13 +155,22 @@ impl Prefetcher {
 
     /// The needs that a prefetch can satisfy under the current policy.
     fn satisfiable(&self, needs: Needs) -> Needs {
-        let policy = self.context.policy();
-        match policy.consistency {
-            _ if !policy.caches_attributes() => needs & Needs::DATA,
-            // Under `read-mostly` an OPEN needs fresh attributes only while the data is missing.
-            Consistency::Scratch if needs.has(Needs::DATA) => needs - Needs::FRESH,
-            _ => needs,
-        }
+        if self.context.policy().caches_attributes() { needs } else { needs & Needs::DATA }
+    }
+
+    /// `needs`, with [`Needs::FRESH`] exactly if they have the one-second rule for this object and client.
+    fn effective(&self, file: &CachedFile, needs: Needs) -> Needs {
+        let is_recent = match file.kind() {
+            FileKind::Directory => {
+                needs.has(Needs::ATTRIBUTES | Needs::FRESH) && self.directories.need() == Freshness::Recent
+            }
+            // Under `read-mostly` a small file needs fresh attributes only while its data is missing.
+            _ if needs.has(Needs::DATA) && self.context.policy().consistency == Consistency::Scratch => {
+                needs.has(Needs::FRESH) && !file.is_small()
+            }
+            _ => needs.has(Needs::FRESH),
+        };
+        if is_recent { needs | Needs::FRESH } else { needs - Needs::FRESH }
     }
 
     #[inline(never)]
@@ -182,7 +198,7 @@ impl Prefetcher {
             ledger.record_miss();
         }
         let prefetched_by = ledger.record_use(Item::used_by(key, event.needs));
-        let mut needs = self.satisfiable(event.needs);
+        let mut needs = self.satisfiable(self.effective(file, event.needs));
         if needs.has(Needs::FRESH) {
             ledger.record_open();
         }
@@ -218,7 +234,7 @@ impl Prefetcher {
             return self.follow_walk(&acting, file, step, now);
         }
         // Siblings are likely to be used in all the ways in which this file was.
-        let needs = needs | self.satisfiable(earlier & Needs::OPEN);
+        let needs = self.effective(file, needs | self.satisfiable(earlier & Needs::OPEN));
         if let Some((page, index)) = listed.as_ref().filter(|_| event.needs.has(Needs::DATA)) {
             let next = page.on_open(*index, outcome == Outcome::Late, || now);
             let parent = event.parent.filter(|_| !next.is_empty()).map(|dir| (dir, needs - Needs::DATA));

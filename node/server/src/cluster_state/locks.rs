@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use crate::state::{
     StateKey,
     files::{Requested, ShareBits, ShareMode},
+    holds::HeldFile,
     locks::{LockConflict, LockOwner, Range},
 };
 
@@ -36,6 +37,8 @@ pub(crate) enum StateRequest {
     /// Asks whether another open-owner has an open that conflicts with this share reservation. The response is
     /// the ID of its client, or 0 if there is none.
     Opens { file: u128, clientid: u64, owner: Vec<u8>, access: u8, deny: u8 },
+    /// Asks the node to pin these files, from cluster version 4. The response is 1 if it has, and otherwise 0.
+    Hold(Vec<HeldFile>),
 }
 
 impl Rpc for StateRequest {
@@ -104,10 +107,15 @@ pub(crate) fn stored_conflict(store: &MetadataStore, requested: Requested<'_>) -
 
 /// Whether an NFSv3 client has a lock on a file or may reclaim one, according to this node's replica.
 pub(crate) fn is_locked_by_host(store: &MetadataStore, file: StateKey) -> bool {
+    has_host_lock(store, file) || store.read(|state| state.hosts().awaits_reclaims())
+}
+
+/// Whether an NFSv3 client has a lock on a file, according to this node's replica.
+pub(crate) fn has_host_lock(store: &MetadataStore, file: StateKey) -> bool {
     store.read(|state| {
         // The locks are ordered by client ID, and those of hosts are the lowest.
         let first = state.locks.file(key(file)).and_then(|locks| locks.ranges().next());
-        first.is_some_and(|lock| state::is_host_id(lock.owner.clientid)) || state.hosts().awaits_reclaims()
+        first.is_some_and(|lock| state::is_host_id(lock.owner.clientid))
     })
 }
 

@@ -9,7 +9,7 @@ use std::{
 };
 
 use forebay_proto::{nfs4::Status, rpc};
-use forebay_vfs::{Credentials, volume::Volume};
+use forebay_vfs::{Credentials, internal::Client, volume::Volume};
 use ipnet::IpNet;
 
 use super::security::Security;
@@ -223,8 +223,8 @@ impl Export {
             variants: Vec::new(),
             name,
             url,
+            volume: view(&volume.into(), &options),
             options,
-            volume: volume.into(),
             metrics: Arc::default(),
             names: Default::default(),
             outage: None,
@@ -234,7 +234,7 @@ impl Export {
 
     /// The same export with other options.
     pub fn with_options(&self, options: ExportOptions) -> Self {
-        let (name, url, volume) = (self.name.clone(), self.url.clone(), self.volume.clone());
+        let (name, url, volume) = (self.name.clone(), self.url.clone(), view(&self.volume, &options));
         Self {
             id: self.id,
             server: self.server,
@@ -345,6 +345,12 @@ impl Export {
     pub fn writable(&self) -> Result<(), Status> {
         if self.options.read_only { Err(Status::Rofs) } else { Ok(()) }
     }
+}
+
+/// The volume with the freshness that the clients with these options need.
+fn view(volume: &Arc<dyn Volume>, options: &ExportOptions) -> Arc<dyn Volume> {
+    let client = if options.read_only { Client::Reader } else { Client::Writer };
+    volume.internal().map_or_else(|| volume.clone(), |cache| cache.view(client))
 }
 
 /// Collects groups. Each operation of a COMPOUND needs the same list, so the thread's last one is reused.

@@ -14,6 +14,7 @@ use forebay_proto::{
 use forebay_vfs::{
     AccessMask, Advice, Credentials, DirectoryEntry, EntryObject, FileAttributes, FileKind, NewObject, SeekWhat,
     SetAttributes, SourceError, SpaceAttributes, UNKNOWN_ID, XattrSet,
+    internal::{LockKind, StatelessOpen},
     remote::{DirectoryChange, OpenPin},
     volume::{EntrySink, FileAt, ListLimits, MaxAge, NameIn, Object, PinnedFile, Volume, WriteDone},
 };
@@ -36,6 +37,15 @@ type Found = (Arc<dyn Object>, u64);
 
 /// A pin that keeps an unlinked file usable for those who have it open.
 pub type FilePin = Option<(StateKey, Box<dyn OpenPin>)>;
+
+/// What a listing has for each entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Detail {
+    Names,
+    Objects,
+    /// Objects for another Forebay, which validates opens with their attributes.
+    ForCache,
+}
 
 impl ExportObject {
     /// The object's key in the NFS state tables.
@@ -240,6 +250,26 @@ impl ExportObject {
         Ok(self.volume().refresh_to_open(&self.credentials(caller), &self.file).await?)
     }
 
+    /// Revalidates a regular file for a call that may open it without an OPEN.
+    pub(crate) async fn open_statelessly(&self, caller: &Caller, began: Instant) -> Result<StatelessOpen, Status> {
+        match self.volume().internal().filter(|_| self.kind() == FileKind::Regular) {
+            Some(cache) => Ok(cache.open_statelessly(&self.credentials(caller), &self.file, began).await?),
+            None => Ok(StatelessOpen::Validated),
+        }
+    }
+
+    /// Revalidates the file before a lock is granted. The client revalidates its own cache after the grant.
+    pub(crate) async fn revalidate_to_lock(&self, caller: &Caller, is_exclusive: bool) -> Result<(), Status> {
+        let Some(cache) = self.volume().internal() else { return Ok(()) };
+        let kind = if is_exclusive { LockKind::Exclusive } else { LockKind::Shared };
+        Ok(cache.revalidate_to_lock(&self.credentials(caller), &self.file, kind).await?)
+    }
+
+    /// Whether the policy lets this user's client use the object without calls.
+    pub(crate) fn may_delegate(&self, user: &Credentials, is_write: bool) -> bool {
+        self.volume().internal().is_none_or(|cache| cache.may_delegate(user, &*self.file, is_write))
+    }
+
     /// As [`ExportObject::lookup_to_open`], for writing.
     pub(crate) async fn lookup_to_write(&self, caller: &Caller, name: &[u8]) -> Result<Found, SourceError> {
         if self.is_hidden(name) {
@@ -399,6 +429,18 @@ impl ExportObject {
         want_objects: bool,
         sink: EntrySink<'_>,
     ) -> Result<bool, Status> {
+        self.list(caller, (cookie, limits), if want_objects { Detail::Objects } else { Detail::Names }, sink).await
+    }
+
+    /// As [`ExportObject::read_directory`].
+    pub(crate) async fn list(
+        &self,
+        caller: &Caller,
+        (cookie, limits): (u64, ListLimits),
+        detail: Detail,
+        sink: EntrySink<'_>,
+    ) -> Result<bool, Status> {
+        let want_objects = detail != Detail::Names;
         let notes_names = want_objects && self.is_page_due(cookie, limits);
         let mut filtered = |entry: DirectoryEntry<Arc<dyn Object>>| {
             if self.is_hidden(&entry.name) {
@@ -415,7 +457,10 @@ impl ExportObject {
         // Filter only where it is needed, because entries are large and each sink copies them.
         let sink: EntrySink<'_> = if self.file.is_root() || notes_names { &mut filtered } else { sink };
         let user = self.credentials(caller);
-        Ok(self.volume().read_directory(&user, &self.file, cookie, limits, want_objects, sink).await?)
+        Ok(match self.volume().internal().filter(|_| detail == Detail::ForCache) {
+            Some(cache) => cache.list_for_cache(&user, &self.file, (cookie, limits), sink).await?,
+            None => self.volume().read_directory(&user, &self.file, cookie, limits, want_objects, sink).await?,
+        })
     }
 
     fn at(&self, offset: u64) -> FileAt<'_> {

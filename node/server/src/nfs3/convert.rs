@@ -4,14 +4,18 @@ use forebay_proto::{
     nfs3::{self, FileType, NfsTime, Sattr, SetTime},
     nfs4::{
         self, Attributes, Bitmap,
-        attr::{Principal, SetTime as SetTime4},
+        attr::{KNOWS_REMOVED, Principal, SetTime as SetTime4},
     },
 };
+use forebay_vfs::internal::CHANGE_OFFSETS;
 
 use crate::files::export::ANONYMOUS;
 
 /// The NFSv4 attributes needed for a `fattr3`.
 pub const FATTR: Bitmap = Bitmap::LINUX_DEFAULT;
+
+/// As [`FATTR`], with the link count 0 of a removed file, by which an NFSv3 client knows that its name is obsolete.
+pub(super) const FATTR_OF_OBJECT: Bitmap = FATTR.union_const(Bitmap::of(&[KNOWS_REMOVED]));
 
 /// Converts a status to NFSv3.
 pub fn status(status: nfs4::Status) -> nfs3::Status {
@@ -64,18 +68,24 @@ pub fn fattr(attrs: &Attributes) -> nfs3::Fattr {
         fileid: attrs.fileid.unwrap_or_default(),
         accessed: time(attrs.time_access),
         modified: time(attrs.time_modify),
-        changed: time(attrs.time_metadata),
+        changed: changed(attrs, kind),
     }
 }
 
-/// Converts a time to NFSv3's unsigned 32-bit seconds, clamping it to the range from 1970 to 2106.
-pub fn time(time: Option<nfs4::NfsTime>) -> NfsTime {
-    let Some(time) = time else { return NfsTime::default() };
-    match u32::try_from(time.seconds) {
-        Ok(seconds) => NfsTime { seconds, nanoseconds: time.nanoseconds },
-        Err(_) if time.seconds < 0 => NfsTime::default(),
-        Err(_) => NfsTime { seconds: u32::MAX, nanoseconds: 0 },
+/// The ctime, which is an NFSv3 client's change attribute. A source that counts whole seconds hides a second change within
+/// one, so the cache's mark on the change attribute of such a version goes into the nanoseconds.
+fn changed(attrs: &Attributes, kind: FileType) -> NfsTime {
+    let ctime = time(attrs.time_metadata);
+    let mark = attrs.change.map(|change| change.wrapping_sub(u64::from(ctime.seconds) * 1_000_000_000));
+    match mark.filter(|mark| *mark < CHANGE_OFFSETS && ctime.nanoseconds == 0 && kind == FileType::Regular) {
+        Some(mark) => NfsTime { nanoseconds: mark as u32, ..ctime },
+        None => ctime,
     }
+}
+
+/// Converts a time to NFSv3's unsigned 32-bit seconds. Outside 1970 to 2106 they wrap around, as those of Linux's server.
+pub fn time(time: Option<nfs4::NfsTime>) -> NfsTime {
+    time.map_or_else(NfsTime::default, |time| NfsTime { seconds: time.seconds as u32, nanoseconds: time.nanoseconds })
 }
 
 /// Converts a `sattr3` to NFSv4 attributes.
@@ -117,10 +127,21 @@ mod tests {
     }
 
     #[test]
-    fn out_of_range_times_are_clamped() {
+    fn out_of_range_times_wrap_around() {
         let at = |seconds, nanoseconds| time(Some(nfs4::NfsTime { seconds, nanoseconds }));
         assert_eq!(at(7, 8), NfsTime { seconds: 7, nanoseconds: 8 });
-        assert_eq!(at(-7, 8), NfsTime { seconds: 0, nanoseconds: 0 });
-        assert_eq!(at(1 << 33, 8), NfsTime { seconds: u32::MAX, nanoseconds: 0 });
+        assert_eq!(at(-7, 8), NfsTime { seconds: u32::MAX - 6, nanoseconds: 8 });
+        assert_eq!(at((1 << 32) + 7, 8), NfsTime { seconds: 7, nanoseconds: 8 });
+    }
+
+    #[test]
+    fn mark_of_an_unstable_version_shows_only_in_a_ctime_of_whole_seconds() {
+        let shown = |change, nanoseconds| {
+            let time_metadata = Some(nfs4::NfsTime { seconds: 7, nanoseconds });
+            fattr(&Attributes { change: Some(change), time_metadata, ..Attributes::default() }).changed.nanoseconds
+        };
+        assert_eq!((shown(7_000_000_000, 0), shown(7_000_000_003, 0)), (0, 3));
+        assert_eq!(shown(7_000_000_012, 9), 9);
+        assert_eq!(shown(41, 0), 0, "a counter");
     }
 }

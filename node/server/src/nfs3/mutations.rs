@@ -9,7 +9,7 @@ use forebay_proto::{
         StableHow, SymlinkArgs, WccData, WriteArgs, WriteOk,
     },
     nfs4::{
-        self, Stateid, Status,
+        self, ChangeInfo, Stateid, Status,
         ops::{
             self as four,
             create::CreateType,
@@ -23,11 +23,12 @@ use forebay_vfs::FileKind;
 use super::{
     convert,
     nlm::monitor::check_write,
-    object::{attributes_of, failed, handle, resolve_as, wcc},
+    object::{Before, attributes_of, failed, handle, resolve_as, wcc},
 };
 use crate::{
     files::{Node, names},
     ops::{self, Context, admission},
+    state::stale_opens::Opener,
 };
 
 /// Makes the handle's object the current one, and admits a mutation of its export.
@@ -39,20 +40,44 @@ pub(super) async fn resolve_to_mutate(cx: &mut Context<'_>, handle: &FileHandle)
     Ok(node)
 }
 
+/// As [`resolve_to_mutate`], for a directory.
+async fn resolve_directory<F: Default>(cx: &mut Context<'_>, handle: &FileHandle) -> Outcome<Before, F> {
+    resolve_to_mutate(cx, handle).await.map(Before::new).map_err(|status| failed(status, F::default()))
+}
+
+/// Records a write before it waits for the source. Returns its opener if the client was given stale attributes.
+fn begin_write(cx: &Context<'_>, handle: &FileHandle) -> Option<Opener> {
+    let opener = || Some((cx.caller.address, cx.server.namespace.state_key(handle.as_bytes())?));
+    cx.server.stale_opens.begin_write(opener, cx.began)
+}
+
+/// Fails a write that builds on stale attributes, if the source has another version.
+async fn check_version(cx: &Context<'_>, opener: Option<Opener>) -> Result<(), Status> {
+    let (Some(opener), Ok(node)) = (opener, cx.file()) else { return Ok(()) };
+    let at_source = node.volume().attributes_at_source(&cx.credentials(node), &node.file).await?;
+    if cx.server.stale_opens.admits_write(opener, (&at_source).into()) { Ok(()) } else { Err(Status::Stale) }
+}
+
 /// Ensures that attributes in the reply were requested after the mutation.
 fn require_fresh_attributes(cx: &mut Context<'_>) {
     cx.began = Instant::now();
 }
 
 pub async fn set_attr(cx: &mut Context<'_>, args: &SetAttrArgs) -> Outcome<WccData, WccData> {
+    let opener = args.attributes.size.and_then(|_| begin_write(cx, &args.file));
     let node = resolve_to_mutate(cx, &args.file).await.map_err(|status| failed(status, WccData::default()))?;
-    let set = set(cx, &node, args).await;
+    let set = set(cx, &node, args, opener).await;
     require_fresh_attributes(cx);
     let file = wcc(cx, &node).await;
     set.map(|()| file).map_err(|status| failed(status, file))
 }
 
-async fn set(cx: &Context<'_>, node: &Node, args: &SetAttrArgs) -> Result<(), Status> {
+async fn set(cx: &Context<'_>, node: &Node, args: &SetAttrArgs, opener: Option<Opener>) -> Result<(), Status> {
+    match opener {
+        // An empty file keeps nothing of any version.
+        Some(opener) if args.attributes.size == Some(0) => cx.server.stale_opens.forget(opener),
+        _ => check_version(cx, opener).await?,
+    }
     if args.attributes.size.is_some() {
         check_write(cx).await?;
     }
@@ -71,8 +96,10 @@ async fn set(cx: &Context<'_>, node: &Node, args: &SetAttrArgs) -> Result<(), St
 }
 
 pub async fn write(cx: &mut Context<'_>, args: &WriteArgs) -> Outcome<WriteOk, WccData> {
+    let opener = begin_write(cx, &args.file);
     let node = resolve_to_mutate(cx, &args.file).await.map_err(|status| failed(status, WccData::default()))?;
-    let written = write_data(cx, args).await;
+    // The client may have received stale attributes while this write waited for its admission.
+    let written = write_data(cx, args, opener.or_else(|| begin_write(cx, &args.file))).await;
     let file = wcc(cx, &node).await;
     let four::write::WriteOk { count, committed, verifier } = written.map_err(|status| failed(status, file))?;
     cx.server.metrics.write_bytes.increment(count.into());
@@ -84,8 +111,13 @@ pub async fn write(cx: &mut Context<'_>, args: &WriteArgs) -> Outcome<WriteOk, W
     Ok(WriteOk { file, count, committed, verifier })
 }
 
-async fn write_data(cx: &Context<'_>, args: &WriteArgs) -> Result<four::write::WriteOk, Status> {
+async fn write_data(
+    cx: &Context<'_>,
+    args: &WriteArgs,
+    opener: Option<Opener>,
+) -> Result<four::write::WriteOk, Status> {
     check_write(cx).await?;
+    check_version(cx, opener).await?;
     let (mut data, count) = (args.data.as_bytes().clone(), args.count as usize);
     if data.len() < count {
         return Err(Status::Inval);
@@ -116,23 +148,22 @@ pub async fn create(cx: &mut Context<'_>, args: &CreateArgs) -> Outcome<Created,
             CreateHow4::Exclusive41(ExclusiveCreate { verifier: *verifier, attributes: nfs4::Fattr::default() })
         }
     };
-    let directory =
-        resolve_to_mutate(cx, &args.place.directory).await.map_err(|status| failed(status, WccData::default()))?;
-    let created = ops::create_file::run(cx, &args.place.name, &how).await;
-    if let Ok(node) = &created {
-        cx.set_current(Node::File(node.clone()));
-    }
-    creation_reply(cx, &directory, created.map(|_| ())).await
+    let directory = resolve_directory(cx, &args.place.directory).await?;
+    let created = ops::create_file::create(cx, &args.place.name, &how).await.map(|(node, change)| {
+        cx.set_current(Node::File(node));
+        change
+    });
+    creation_reply(cx, &directory, created).await
 }
 
 /// Builds the reply to a creation. The new object must be the current one.
 async fn creation_reply(
     cx: &mut Context<'_>,
-    directory: &Node,
-    created: Result<(), Status>,
+    directory: &Before,
+    created: Result<ChangeInfo, Status>,
 ) -> Outcome<Created, WccData> {
     require_fresh_attributes(cx);
-    let change = wcc(cx, directory).await;
+    let change = directory.wcc(cx, created.ok()).await;
     created.map_err(|status| failed(status, change))?;
     let node = cx.current().map_err(|status| failed(status, change))?;
     // If either is missing, the client sends a LOOKUP.
@@ -141,10 +172,9 @@ async fn creation_reply(
 }
 
 async fn make(cx: &mut Context<'_>, entry: &DirOpArgs, kind: CreateType, attrs: &Sattr) -> Outcome<Created, WccData> {
-    let directory =
-        resolve_to_mutate(cx, &entry.directory).await.map_err(|status| failed(status, WccData::default()))?;
+    let directory = resolve_directory(cx, &entry.directory).await?;
     let args = four::create::CreateArgs { kind, name: entry.name.clone(), attributes: convert::to_set(attrs) };
-    let created = ops::create::run(cx, &args).await.map(|_| ());
+    let created = ops::create::run(cx, &args).await.map(|created| created.change);
     creation_reply(cx, &directory, created).await
 }
 
@@ -180,15 +210,14 @@ pub enum Removal {
 
 /// REMOVE and RMDIR.
 pub async fn remove(cx: &mut Context<'_>, args: &DirOpArgs, removal: Removal) -> Outcome<WccData, WccData> {
-    let directory =
-        resolve_to_mutate(cx, &args.directory).await.map_err(|status| failed(status, WccData::default()))?;
-    let removed = match check_kind(cx, &directory, &args.name, removal).await {
-        Ok(()) => ops::remove::run(cx, &four::remove::RemoveArgs { name: args.name.clone() }).await.map(|_| ()),
+    let directory = resolve_directory(cx, &args.directory).await?;
+    let removed = match check_kind(cx, directory.node(), &args.name, removal).await {
+        Ok(()) => ops::remove::run(cx, &four::remove::RemoveArgs { name: args.name.clone() }).await,
         Err(status) => Err(status),
     };
     require_fresh_attributes(cx);
-    let change = wcc(cx, &directory).await;
-    removed.map(|()| change).map_err(|status| failed(status, change))
+    let change = directory.wcc(cx, removed.ok()).await;
+    removed.map(|_| change).map_err(|status| failed(status, change))
 }
 
 /// Checks that a name resolves to a directory if and only if it is for RMDIR. A failed lookup is left to the removal.
@@ -203,40 +232,38 @@ async fn check_kind(cx: &Context<'_>, directory: &Node, name: &[u8], removal: Re
 }
 
 pub async fn rename(cx: &mut Context<'_>, args: &RenameArgs) -> Outcome<RenameWcc, RenameWcc> {
-    let from =
-        resolve_to_mutate(cx, &args.from.directory).await.map_err(|status| failed(status, RenameWcc::default()))?;
+    let from = resolve_directory(cx, &args.from.directory).await?;
     let renamed = async {
         cx.save()?;
-        let to = resolve_to_mutate(cx, &args.to.directory).await?;
+        let to = Before::new(resolve_to_mutate(cx, &args.to.directory).await?);
         let names = four::rename::RenameArgs { old_name: args.from.name.clone(), new_name: args.to.name.clone() };
         Ok((ops::rename::run(cx, &names).await, to))
     };
     let renamed: Result<_, Status> = renamed.await;
     require_fresh_attributes(cx);
     let (renamed, to) = match renamed {
-        Ok((renamed, to)) => (renamed.map(|_| ()), Some(to)),
-        Err(status) => (Err(status), None),
+        Ok((renamed, to)) => {
+            let to = to.wcc(cx, renamed.as_ref().ok().map(|renamed| renamed.target)).await;
+            (renamed.map(|renamed| renamed.source), to)
+        }
+        Err(status) => (Err(status), WccData::default()),
     };
-    let to = match &to {
-        Some(to) => wcc(cx, to).await,
-        None => WccData::default(),
-    };
-    let wcc_data = RenameWcc { from: wcc(cx, &from).await, to };
-    renamed.map(|()| wcc_data).map_err(|status| failed(status, wcc_data))
+    let wcc_data = RenameWcc { from: from.wcc(cx, renamed.ok()).await, to };
+    renamed.map(|_| wcc_data).map_err(|status| failed(status, wcc_data))
 }
 
 pub async fn link(cx: &mut Context<'_>, args: &LinkArgs) -> Outcome<LinkWcc, LinkWcc> {
     let file = resolve_to_mutate(cx, &args.file).await.map_err(|status| failed(status, LinkWcc::default()))?;
     let linked = async {
         cx.save()?;
-        let directory = resolve_to_mutate(cx, &args.to.directory).await?;
+        let directory = Before::new(resolve_to_mutate(cx, &args.to.directory).await?);
         Ok((ops::link::run(cx, &four::link::LinkArgs { name: args.to.name.clone() }).await, directory))
     };
     let linked: Result<_, Status> = linked.await;
     require_fresh_attributes(cx);
     let attributes = attributes_of(cx, &file).await.ok();
     let (linked, directory) = match linked {
-        Ok((linked, directory)) => (linked.map(|_| ()), wcc(cx, &directory).await),
+        Ok((linked, directory)) => (linked.map(|_| ()), directory.wcc(cx, linked.ok()).await),
         Err(status) => (Err(status), WccData::default()),
     };
     let wcc_data = LinkWcc { attributes, directory };

@@ -1,10 +1,11 @@
 //! Helpers for all procedures: filehandle resolution and post-operation attributes.
 
 use forebay_proto::{
-    nfs3::{Failed, Fattr, FileHandle, WccData},
-    nfs4::Status,
+    nfs3::{Failed, Fattr, FileHandle, WccAttr, WccData},
+    nfs4::{ChangeInfo, NfsTime, Status},
     xdr::Opaque,
 };
+use forebay_vfs::{FileAttributes, Time, volume::MaxAge};
 
 use super::convert;
 use crate::{
@@ -48,7 +49,7 @@ pub async fn attributes_of(cx: &Context<'_>, node: &Node) -> Result<Fattr, Statu
         Node::Pseudo(directory) => attributes::of_pseudo(namespace, directory, &convert::FATTR, lease)?,
         Node::File(file) => {
             let source = write_delegation::attributes(cx, file).await?;
-            attributes::of_file(namespace, file, (&source, None), &convert::FATTR, lease)?
+            attributes::of_file(namespace, file, (&source, None), &convert::FATTR_OF_OBJECT, lease)?
         }
     };
     Ok(convert::fattr(&attrs))
@@ -61,15 +62,51 @@ pub fn cached_attributes(cx: &Context<'_>, node: &Node) -> Option<Fattr> {
         Node::Pseudo(directory) => attributes::of_pseudo(namespace, directory, &convert::FATTR, lease),
         Node::File(file) => {
             let source = write_delegation::attributes_cached(cx, file)?.ok()?;
-            attributes::of_file(namespace, file, (&source, None), &convert::FATTR, lease)
+            attributes::of_file(namespace, file, (&source, None), &convert::FATTR_OF_OBJECT, lease)
         }
     };
     attrs.ok().as_ref().map(convert::fattr)
 }
 
-/// Returns the WCC data after a mutation. It has no pre-operation attributes, because atomicity cannot be guaranteed.
+/// Returns the WCC data after a mutation, without pre-operation attributes.
 pub async fn wcc(cx: &Context<'_>, node: &Node) -> WccData {
     WccData { before: None, after: attributes_of(cx, node).await.ok() }
+}
+
+/// A directory that is about to be mutated.
+pub(super) struct Before {
+    node: Node,
+    attributes: Option<FileAttributes>,
+}
+
+fn last_attributes(node: &Node) -> Option<FileAttributes> {
+    let Node::File(node) = node else { return None };
+    node.volume().cached_attributes(&*node.file, MaxAge::Unlimited)?.ok()
+}
+
+impl Before {
+    pub(super) fn new(node: Node) -> Self {
+        Self { attributes: last_attributes(&node), node }
+    }
+
+    pub(super) fn node(&self) -> &Node {
+        &self.node
+    }
+
+    /// Returns the WCC data after the mutation. It has pre-operation attributes if the source's change info proves that
+    /// nothing else lies between them and the post-operation attributes. The client then keeps the names that it has cached.
+    pub(super) async fn wcc(&self, cx: &Context<'_>, change: Option<ChangeInfo>) -> WccData {
+        let after = attributes_of(cx, &self.node).await.ok();
+        let wire = |time: Time| convert::time(Some(NfsTime { seconds: time.seconds, nanoseconds: time.nanoseconds }));
+        let proven = || {
+            let (change, before, now) = (change?, self.attributes.as_ref()?, last_attributes(&self.node)?);
+            let is_adjacent = change.atomic && (before.change, now.change) == (change.before, change.after);
+            let attributes =
+                WccAttr { size: before.size, modified: wire(before.modified), changed: wire(before.changed) };
+            (is_adjacent && after?.changed == wire(now.changed)).then_some(attributes)
+        };
+        WccData { before: proven(), after }
+    }
 }
 
 /// Builds a failed result.

@@ -11,7 +11,7 @@ use forebay_proto::{
     nfs4::{Attr, Attributes, Bitmap, Stateid, Status, ops as four},
     xdr::Opaque,
 };
-use forebay_vfs::FileKind;
+use forebay_vfs::internal::StatelessOpen;
 
 use super::object::{attributes_of, cached_attributes, check_export, failed, handle, resolve};
 use crate::{
@@ -40,12 +40,14 @@ pub async fn getattr(cx: &mut Context<'_>, file: &FileHandle) -> Outcome<Fattr, 
 /// NFSv3 has no OPEN. A client opens a file with GETATTR, ACCESS or LOOKUP, so close-to-open consistency depends on the
 /// attributes in those replies.
 async fn revalidate(cx: &Context<'_>, node: &Node) -> Result<(), Status> {
-    match node {
-        Node::File(node) if node.kind() == FileKind::Regular && !node.volume().is_local() => {
-            Ok(node.volume().revalidate_for_stateless_open(&cx.credentials(node), &node.file).await?)
-        }
-        _ => Ok(()),
+    let Node::File(node) = node else { return Ok(()) };
+    let opener = || (cx.caller.address, node.key());
+    match node.open_statelessly(cx.caller, cx.began).await? {
+        StatelessOpen::Validated => cx.server.stale_opens.refresh(opener, cx.began),
+        StatelessOpen::Stale => {}
+        StatelessOpen::StaleForWriter(given) => cx.server.stale_opens.insert(opener(), given.as_ref().into(), cx.began),
     }
+    Ok(())
 }
 
 /// LOOKUP of an ordinary name; the object becomes the current one.
@@ -97,6 +99,10 @@ fn is_mount_root(node: &Node) -> bool {
 
 pub async fn access(cx: &mut Context<'_>, args: &AccessArgs) -> Outcome<AccessOk, Option<Fattr>> {
     let node = resolve(cx, &args.file).await.map_err(|status| failed(status, None))?;
+    if let Node::File(file) = &node {
+        // The rights decide how fresh the attributes must be, and one call to the source returns both.
+        file.access(cx.caller).await.map_err(|status| failed(status, None))?;
+    }
     revalidate(cx, &node).await.map_err(|status| failed(status, None))?;
     // Both versions use the same bits. Mask out those that NFSv3 lacks.
     let access = args.access & 0x3f;

@@ -2,7 +2,7 @@
 use forebay_proto::nfs4::{Status, open, ops::clone::CloneArgs};
 use forebay_vfs::volume::FileAt;
 
-use super::{Context, authorize, break_delegation, regular};
+use super::{Context, authorize, break_delegation, confirmation, regular};
 use crate::files::Node;
 
 pub(crate) async fn run(cx: &Context<'_>, args: &CloneArgs) -> Result<(), Status> {
@@ -14,6 +14,7 @@ pub(crate) async fn run(cx: &Context<'_>, args: &CloneArgs) -> Result<(), Status
         return Err(Status::Xdev);
     }
     authorize(cx, source, &args.source_stateid, open::ACCESS_READ).await?;
+    confirmation::wait(cx, source, &args.source_stateid).await?;
     authorize(cx, target, &args.target_stateid, open::ACCESS_WRITE).await?;
     let _guard = break_delegation::begin_without_open(cx, target, &args.target_stateid).await?;
     let from = FileAt { file: &source.file, offset: args.source_offset };

@@ -49,6 +49,9 @@ pub async fn run(cx: &mut Context<'_>, args: &CloseArgs) -> Result<Stateid, Stat
             // Release the locks and share reservations from the former home node, which this node's table lacks.
             shared.release_all(key, client).await?;
         }
+        if cx.client()?.taken_over {
+            cx.server.holds.close(key, client, stateid.other, &owner);
+        }
     }
     let pin = cx.server.files.of(key).close(key, client, &stateid)?;
     if pin.is_some() {

@@ -12,7 +12,7 @@ use forebay_vfs::volume::WriteDone;
 use super::{
     Context, authorize, break_delegation,
     commit::{combine_verifiers, local_verifier},
-    regular,
+    confirmation, regular,
 };
 use crate::files::Node;
 
@@ -46,6 +46,7 @@ async fn copy(cx: &Context<'_>, args: &CopyArgs) -> Result<WriteDone, Status> {
         return Err(Status::Xdev);
     }
     authorize(cx, source, &args.source_stateid, open::ACCESS_READ).await?;
+    confirmation::wait(cx, source, &args.source_stateid).await?;
     authorize(cx, target, &args.target_stateid, open::ACCESS_WRITE).await?;
     let size = source.attributes(cx.caller).await?.size;
     // RFC 7862 §15.2.3: a count of zero means to the end, and beyond the end is an error.

@@ -1,12 +1,21 @@
 //! Creates a regular file without opening it, for the NFSv3 CREATE (RFC 1813 §3.3.8).
 
-use forebay_proto::nfs4::{OpNumber, Stateid, Status, open as share, ops::open::CreateHow};
+use forebay_proto::nfs4::{ChangeInfo, OpNumber, Stateid, Status, open as share, ops::open::CreateHow};
 use forebay_vfs::SetAttributes;
 
 use super::{Context, authorize, break_delegation, failover_replay::NonIdempotentCall, open, sync_mutated};
 use crate::files::{ExportObject, names};
 
 pub async fn run(cx: &Context<'_>, name: &[u8], how: &CreateHow) -> Result<ExportObject, Status> {
+    create(cx, name, how).await.map(|(node, _)| node)
+}
+
+/// As [`run`]. Also returns the directory's change info.
+pub(crate) async fn create(
+    cx: &Context<'_>,
+    name: &[u8],
+    how: &CreateHow,
+) -> Result<(ExportObject, ChangeInfo), Status> {
     let name = names::validate(name)?;
     let directory = cx.directory_to_change()?;
     let mut call = NonIdempotentCall::new(cx, OpNumber::Open, &[(directory, name)]);
@@ -28,5 +37,5 @@ pub async fn run(cx: &Context<'_>, name: &[u8], how: &CreateHow) -> Result<Expor
         let truncate = SetAttributes { size: Some(0), ..SetAttributes::default() };
         found.node.set_attributes(cx.caller, &truncate, false).await?;
     }
-    Ok(found.node)
+    Ok((found.node, found.change))
 }

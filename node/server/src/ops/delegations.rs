@@ -84,11 +84,15 @@ impl Server {
 fn choose_kind(cx: &Context<'_>, args: &OpenArgs, node: &ExportObject) -> Result<DelegationKind, OpenDelegation> {
     let kind = wanted_kind(cx, args, node)?;
     let is_reclaimed = matches!(args.claim, OpenClaim::Previous(_));
-    if is_reclaimed || node.volume().allows_delegation(&*node.file, kind == DelegationKind::Write) {
+    if is_reclaimed || is_allowed(cx, node, kind == DelegationKind::Write) {
         Ok(kind)
     } else {
         Err(refuse(args, NoDelegation::Resource(false)))
     }
+}
+
+fn is_allowed(cx: &Context<'_>, node: &ExportObject, is_write: bool) -> bool {
+    node.volume().allows_delegation(&*node.file, is_write) && node.may_delegate(&cx.credentials(node), is_write)
 }
 
 fn wanted_kind(cx: &Context<'_>, args: &OpenArgs, node: &ExportObject) -> Result<DelegationKind, OpenDelegation> {
@@ -294,7 +298,7 @@ pub async fn get_dir_delegation(cx: &mut Context<'_>) -> Result<GetDirDelegation
         return Err(Status::NotSupp);
     }
     let change = node.attributes(cx.caller).await?.change;
-    let granted = match cx.server.in_grace() || !node.volume().allows_delegation(&*node.file, false) {
+    let granted = match cx.server.in_grace() || !is_allowed(cx, node, false) {
         true => Err(NoDelegation::Resource(false)),
         false => grant(cx, node, &cx.credentials(node), Terms::READ, change),
     };

@@ -3,10 +3,11 @@
 use forebay_proto::nfs4::{
     Attr, Bitmap, Fattr, Status,
     acl::{ACL, AclEntries},
+    attr::KNOWS_REMOVED,
     ops::getattr::GetAttrArgs,
 };
 
-use forebay_vfs::FileAttributes;
+use forebay_vfs::{FileAttributes, FileKind, volume::MaxAge};
 
 use super::{Context, FastResult, acl, delegations, write_delegation};
 use crate::files::{ExportObject, Node, attributes, fast_attributes};
@@ -25,7 +26,7 @@ pub(crate) fn run_now(cx: &Context<'_>, args: &GetAttrArgs) -> FastResult<Fattr>
         Ok(mask) => mask,
         Err(status) => return Some(Err(status)),
     };
-    if args.attributes.has_number(ACL) {
+    if args.attributes.has_number(ACL) || opened_by_cache(cx, &mask).is_some() {
         return None;
     }
     let fattr = encode_now(cx, &mask)?;
@@ -38,6 +39,9 @@ pub async fn run(cx: &Context<'_>, args: &GetAttrArgs) -> Result<Fattr, Status> 
     // Clients ask for the supported attributes when they mount.
     if let (true, Ok(node)) = (mask.has(Attr::SupportedAttrs), cx.file()) {
         Box::pin(node.revalidate_to_mount(cx.caller)).await?;
+    }
+    if let Some(node) = opened_by_cache(cx, &mask) {
+        Box::pin(node.open_statelessly(cx.caller, cx.began)).await?;
     }
     let mut fattr = encode(cx, &mask).await?;
     if let (true, Ok(node)) = (args.attributes.has_number(ACL), cx.file()) {
@@ -52,6 +56,14 @@ pub async fn run(cx: &Context<'_>, args: &GetAttrArgs) -> Result<Fattr, Status> 
         cx.server.namespace.node_registered(cx.current()?).await?;
     }
     Ok(fattr)
+}
+
+/// The current file, if the caller is another Forebay and the call has not validated it. That cache validates its clients'
+/// opens with GETATTR.
+fn opened_by_cache<'a>(cx: &'a Context<'_>, mask: &Bitmap) -> Option<&'a ExportObject> {
+    let node = mask.has(KNOWS_REMOVED).then(|| cx.file().ok())??;
+    let is_cached = node.kind() == FileKind::Regular && !node.volume().is_local();
+    (is_cached && node.volume().cached_attributes(&*node.file, MaxAge::Since(cx.began)).is_none()).then_some(node)
 }
 
 /// The fast path, for frequently requested attributes that are cached.

@@ -29,7 +29,7 @@ use forebay_proto::{
 use forebay_vfs::Credentials;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Context, authorize, authorize_by_permission, regular};
+use super::{Context, authorize, authorize_by_permission, confirmation, regular};
 #[doc(hidden)]
 pub use crate::compat::layouts::*;
 use crate::{
@@ -80,6 +80,7 @@ async fn layout(cx: &Context<'_>, args: &LayoutGetArgs) -> Result<LayoutGetOk, S
         authorize_by_permission(cx, node, open::ACCESS_READ).await?;
     } else {
         authorize(cx, node, &args.stateid, open::ACCESS_READ).await?;
+        confirmation::wait(cx, node, &args.stateid).await?;
     }
     let attrs = node.attributes(cx.caller).await?;
     if attrs.size < FILE_SIZE_MIN || cx.client()?.is_layout_refused(node.key(), cx.server.now()) {

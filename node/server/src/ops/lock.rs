@@ -98,6 +98,9 @@ async fn lock(cx: &mut Context<'_>, args: &LockArgs) -> Result<Stateid, Refused>
     if !args.reclaim && cx.server.awaits_hosts() {
         return Err(Status::Grace.into());
     }
+    if !args.reclaim {
+        node.revalidate_to_lock(cx.caller, args.kind.is_write()).await?;
+    }
     let shared = lock_in_cluster(cx, args, key, range).await?;
     let owner = shared.as_ref().map(|(_, owner)| owner.clone());
     let locked = lock_locally(cx, args, key, range, owner.as_deref()).await;

@@ -9,7 +9,7 @@ use forebay_proto::nfs4::{
 use forebay_vfs::{AccessMask, Credentials, SetAttributes, SetTime, SourceError, Time};
 
 use super::{
-    Context, EXPIRY_TRIES, FastResult, authorize, break_delegation, delegations,
+    Context, EXPIRY_TRIES, FastResult, authorize, break_delegation, confirmation, delegations,
     exclusive::{self, Mark, with_times},
     open_pin, recalls, regular, sync_mutated, wall_clock, write_delegation,
 };
@@ -37,7 +37,7 @@ pub(super) struct Found {
     /// The directory that got a new name.
     pub(super) changed: Option<ExportObject>,
     created: bool,
-    change: ChangeInfo,
+    pub(super) change: ChangeInfo,
     attributes_set: Bitmap,
     pub(super) truncate: bool,
 }
@@ -168,6 +168,13 @@ fn complete(
     user: Credentials,
 ) -> Result<OpenOk, Status> {
     let (client, reads) = (cx.client().ok().map(|client| client.id), args.share_access & open::ACCESS_READ != 0);
+    let is_reading =
+        matches!(args.claim, OpenClaim::Null(_) | OpenClaim::FileHandle) && args.share_access & open::ACCESS_WRITE == 0;
+    let confirmation = is_reading.then(|| confirmation::begin(cx, &found.node, &user)).flatten();
+    if let Some(client) = client.filter(|_| confirmation.is_some() || stateid.seqid != 1) {
+        let key = found.node.key();
+        cx.server.files.of(key).set_confirmation(key, client, &stateid, confirmation);
+    }
     open_pin::on_open_by(cx.server, &found.node, (client, user), reads);
     let (change, attributes_set) = (found.change, found.attributes_set);
     let replacement = delegations::replace_open(cx, args, &found.node, &delegation, &stateid);

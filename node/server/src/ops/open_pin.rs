@@ -1,7 +1,8 @@
 //! Pins open files, so that they stay usable until the last CLOSE even if they lose their last name.
 //!
 //! A file of a file server is pinned by holding it open at the source, which also covers out-of-band removal. The pin
-//! of a large file lasts as long as a delegation, whose holder opens it without a call.
+//! of a large file lasts as long as a delegation, whose holder opens it without a call. [`Holds`](crate::state::holds)
+//! keeps pins for clients that have migrated, and for NFSv3 locks.
 
 use std::{
     future::ready,
@@ -11,14 +12,18 @@ use std::{
 
 use forebay_proto::nfs4::ClientId;
 use forebay_telemetry::panics::permanent;
-use forebay_vfs::Credentials;
+use forebay_vfs::{Credentials, FileKind};
 use futures_util::{StreamExt, stream};
 use tokio::{sync::mpsc, time::Instant};
 
 use crate::{
+    cluster_state::locks::has_host_lock,
     files::{ExportObject, object::FilePin, opened::Opened},
     server::Server,
-    state::StateKey,
+    state::{
+        StateKey,
+        holds::{Holder, Origin, SharedPin},
+    },
 };
 
 /// Delay before a small file is pinned. Most are closed by then, and their data came with the OPEN.
@@ -30,18 +35,55 @@ const QUEUE_MAX: usize = 64 << 10;
 /// Maximum number of an export's small files that are being pinned at once.
 const CONCURRENT_MAX: usize = 64;
 
-/// Whether the file is open and not pinned yet.
+/// Whether the file is open or locked, and not pinned yet.
 pub fn needs_pin(server: &Server, key: StateKey) -> bool {
+    let is_needed = match server.holds.is_pinned(key) {
+        Some(is_pinned) => !is_pinned,
+        None => has_host_lock(&server.plane, key),
+    };
+    is_needed || is_open_without_pin(server, key)
+}
+
+fn is_open_without_pin(server: &Server, key: StateKey) -> bool {
     let files = server.files.of(key);
     files.is_open(key) && !files.is_pinned(key)
 }
 
-/// Attaches a pin to a file's opens, if it has any. This is harmless if the file still has names.
+/// Attaches a pin to a file's opens and holds, if it has any. This is harmless if the file still has names.
 pub fn attach(server: &Server, pin: FilePin) {
-    if let Some((key, pin)) = pin {
-        // An unneeded pin is dropped here, after the table's lock is released.
-        let _unneeded = server.files.of(key).set_pin(key, pin);
+    let Some((key, pin)) = pin else { return };
+    if has_host_lock(&server.plane, key) {
+        server.holds.add(key, None, [Holder::Hosts]);
     }
+    share(server, key, &SharedPin::new(pin));
+}
+
+/// Gives a pin to whatever lacks one.
+pub(crate) fn share(server: &Server, key: StateKey, pin: &SharedPin) {
+    server.holds.set_pin(key, pin.clone());
+    // The pin that is replaced is dropped after the table's lock is released.
+    let _replaced = {
+        let mut files = server.files.of(key);
+        files.lacks_pin(key).then(|| files.set_pin(key, Box::new(pin.clone())))
+    };
+}
+
+/// Pins a file that an NFSv3 client has locked. A file server's lock manager holds such a file open too.
+pub(crate) fn on_host_lock(server: &Arc<Server>, node: &ExportObject, user: Credentials) {
+    if node.volume().is_local() {
+        return;
+    }
+    server.holds.add(node.key(), Some(Origin { node: node.clone(), user: user.clone() }), [Holder::Hosts]);
+    on_open(server, node, user, false);
+}
+
+/// Keeps the cached data of a small delegated file that has vanished at the source. Returns whether it stays readable.
+pub(super) async fn retain(server: &Server, node: &ExportObject, user: &Credentials) -> bool {
+    if !node.file.is_small() || node.kind() != FileKind::Regular || !server.namespace.serves(&node.export) {
+        return false;
+    }
+    let pin = node.volume().keep_open(user, &node.file).await.filter(|pin| pin.holds());
+    pin.map(|pin| attach(server, Some((node.key(), pin)))).is_some()
 }
 
 /// Pins a newly opened file at its file server, where others may remove or replace it.
@@ -59,6 +101,8 @@ pub(crate) fn on_open_by(
     if node.volume().is_local() {
         return;
     }
+    let key = node.key();
+    server.files.of(key).set_origin(key, || Origin { node: node.clone(), user: user.clone() });
     if node.file.is_small() {
         return enqueue(server, Opened { at: Instant::now(), node: node.clone(), user, reads, client });
     }
@@ -111,7 +155,7 @@ async fn pin_small_files(server: Weak<Server>, queue: mpsc::Receiver<Opened>) {
 }
 
 /// Pins a file. Concurrent opens share one OPEN at the source.
-async fn pin_file(server: &Weak<Server>, node: &ExportObject, user: &Credentials) {
+pub(crate) async fn pin_file(server: &Weak<Server>, node: &ExportObject, user: &Credentials) {
     let Some(pinning) = server.upgrade().filter(|server| lacks_pin(server, node)).map(|server| server.pinning.clone())
     else {
         return;
@@ -128,7 +172,8 @@ async fn pin_file(server: &Weak<Server>, node: &ExportObject, user: &Credentials
 
 fn lacks_pin(server: &Server, node: &ExportObject) -> bool {
     let key = node.key();
-    if node.file.is_small() { needs_pin(server, key) } else { server.files.of(key).lacks_pin(key) }
+    server.holds.lacks_pin(key)
+        || if node.file.is_small() { is_open_without_pin(server, key) } else { server.files.of(key).lacks_pin(key) }
 }
 
 async fn pin_as(server: &Weak<Server>, node: &ExportObject, user: &Credentials) {
@@ -137,9 +182,6 @@ async fn pin_as(server: &Weak<Server>, node: &ExportObject, user: &Credentials) 
     }
     let pin = node.volume().keep_open(user, &node.file).await;
     if let (Some(server), Some(pin)) = (server.upgrade(), pin) {
-        // A concurrent removal may have pinned the file already.
-        if lacks_pin(&server, node) {
-            attach(&server, Some((node.key(), pin)));
-        }
+        share(&server, node.key(), &SharedPin::new(pin));
     }
 }

@@ -18,7 +18,7 @@ use forebay_proto::{
 };
 use forebay_telemetry::trace;
 
-use super::{Context, FastResult, OutOfLine, authorize, authorize_now, layouts, regular};
+use super::{Context, FastResult, OutOfLine, authorize, authorize_now, confirmation, layouts, regular};
 use crate::{
     connection_load::Admission,
     files::ExportObject,
@@ -91,6 +91,7 @@ pub(super) fn data_now(cx: &Context<'_>, args: &ReadArgs) -> FastResult<ReadData
     match authorize_now(cx, node, &args.stateid, open::ACCESS_READ)? {
         Ok(()) => {
             let read = node.read_now(args.offset, count as usize)?;
+            confirmation::admits_data(cx, node, &args.stateid).then_some(())?;
             Some(read.map(|(data, eof)| within_memory(cx, args, data, eof)).map_err(Status::from))
         }
         Err(status) => Some(Err(status)),
@@ -137,7 +138,7 @@ pub(super) async fn data_out_of_line(cx: &mut Context<'_>, args: &ReadArgs, zero
     let (out_of_line, eof) = if is_large && count > first {
         let read = read_pieces(cx, node, args, count).await?;
         if detects_holes && read.pieces.iter().all(|piece| is_zeros(piece)) {
-            return Ok(read.concat());
+            return confirmation::check_data(cx, node, &args.stateid).await.map(|()| read.concat());
         }
         (OutOfLine::Pieces(read.pieces), read.eof)
     } else if is_large
@@ -148,6 +149,7 @@ pub(super) async fn data_out_of_line(cx: &mut Context<'_>, args: &ReadArgs, zero
     } else {
         return read_authorized(cx, node, args).await;
     };
+    confirmation::check_data(cx, node, &args.stateid).await?;
     cx.out_of_line = Some(out_of_line);
     Ok(ReadData { data: Bytes::new(), eof })
 }
@@ -158,6 +160,11 @@ pub(crate) async fn read_authorized(
     node: &ExportObject,
     args: &ReadArgs,
 ) -> Result<ReadData, Status> {
+    let read = read_inline(cx, node, args).await?;
+    confirmation::check_data(cx, node, &args.stateid).await.map(|()| read)
+}
+
+async fn read_inline(cx: &Context<'_>, node: &ExportObject, args: &ReadArgs) -> Result<ReadData, Status> {
     let count = count(cx, args);
     if count > IO_MAX {
         return read_pieces(cx, node, args, count as usize).await.map(ReadPieces::concat);

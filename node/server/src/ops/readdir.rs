@@ -7,6 +7,7 @@ use forebay_proto::{
     limits::{COMPONENT_MAX, RECORD_MAX},
     nfs4::{
         Attr, Attributes, Bitmap, Status, Verifier,
+        attr::KNOWS_REMOVED,
         ops::readdir::{ReadDirArgs, ReadDirOk},
     },
     xdr::{Reader, Writer, Xdr},
@@ -22,6 +23,7 @@ use crate::{
         Export, ExportObject, Namespace, Node, attributes,
         fast_attributes::{AttrEncoder, FattrRef},
         key::StateKey,
+        object::Detail,
         tree::{Child, PseudoDirectory},
     },
     state::files::Need,
@@ -251,6 +253,11 @@ impl Listing<'_, '_> {
         let cx = self.cx;
         let (namespace, caller) = (&cx.server.namespace, cx.caller);
         let want_files = !self.mask.is_subset_of(&attributes::FROM_DIRECTORY);
+        let detail = match want_files {
+            true if self.mask.has(KNOWS_REMOVED) => Detail::ForCache,
+            true => Detail::Objects,
+            false => Detail::Names,
+        };
         // Use the directory's space attributes for all entries. Mount points within a listing are rare.
         let space = if attributes::wants_space(&self.mask) { Some(node.space(caller).await?) } else { None };
         let (space_left, mask) = (self.space_left, self.mask);
@@ -324,7 +331,7 @@ impl Listing<'_, '_> {
                 }
             };
             let limits = ListLimits { entries: ENTRIES_MAX, bytes: space_left };
-            let end = node.read_directory(caller, cookie, limits, want_files, &mut sink).await?;
+            let end = node.list(caller, (cookie, limits), detail, &mut sink).await?;
             // Attributes are wrong while a client has dirty data. Recall local holders first, since they may migrate.
             if !written.is_empty() {
                 recalls::recall_conflicting(cx, &written, Need::Look).await?;

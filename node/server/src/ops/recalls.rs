@@ -22,7 +22,7 @@ use forebay_vfs::{
 };
 use futures_util::StreamExt;
 
-use super::Context;
+use super::{Context, open_pin};
 #[doc(hidden)]
 pub use crate::compat::recalls::*;
 use crate::{
@@ -213,11 +213,15 @@ pub(super) async fn handle(server: &Server, node: ExportObject) -> Result<FileHa
 }
 
 /// Recalls a delegation in the background until it is returned or revoked.
-fn spawn_recall(server: &Arc<Server>, holder: DelegationInfo, reason: RecallReason) {
+fn spawn_recall(server: &Arc<Server>, holder: DelegationInfo, mut reason: RecallReason) {
     let server = server.clone();
     server.metrics.delegations.recalled.increment(1);
     tokio::spawn(async move {
-        let DelegationInfo { client, stateid, node, kind, ahead: space_limit, .. } = holder;
+        let DelegationInfo { client, user, stateid, node, kind, ahead: space_limit, .. } = holder;
+        // The holder registers its local opens during the recall, and goes on reading.
+        if reason == RecallReason::Removed && open_pin::retain(&server, &node, &user).await {
+            reason = RecallReason::Changed;
+        }
         if reason == RecallReason::Conflict && server.expire_if_due(client).await {
             // The client has expired, which also freed its other delegations.
             return;
@@ -392,7 +396,8 @@ async fn revalidate(server: &Arc<Server>, holder: DelegationInfo) {
         Some(attrs) => attrs,
         None => node.volume().attributes(user, &node.file).await,
     };
-    let is_kept = || node.volume().keeps_delegation(&*node.file, *kind == DelegationKind::Write);
+    let is_write = *kind == DelegationKind::Write;
+    let is_kept = || node.volume().keeps_delegation(&*node.file, is_write);
     // One call caches a small file's data again, which costs less than a recall and the holder's next OPEN.
     if attrs.is_ok()
         && node.file.is_small()
@@ -406,7 +411,7 @@ async fn revalidate(server: &Arc<Server>, holder: DelegationInfo) {
     let is_valid = match attrs {
         _ if is_gone => false,
         Ok(attrs) if attrs.links == 0 => false,
-        _ if !is_kept() => false,
+        _ if !is_kept() || !node.may_delegate(user, is_write) => false,
         Ok(attrs) if *kind == DelegationKind::Read => server.files.of(key).check_unchanged(key, stateid, attrs.change),
         Ok(attrs) => is_unchanged(server, &holder, pause, &attrs),
         // On an error keep a write delegation, since its holder could not flush and would lose its data.

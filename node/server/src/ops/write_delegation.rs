@@ -23,7 +23,7 @@ use super::{
     wall_clock,
 };
 use crate::{
-    files::{ExportObject, attributes::DELEGATED},
+    files::{Delegations, ExportObject, attributes::DELEGATED},
     state::{
         StateKey,
         files::{DelegationInfo, Need},
@@ -47,7 +47,15 @@ fn local_writer(cx: &Context<'_>, key: impl FnOnce() -> StateKey) -> Option<Dele
 pub fn has_writer(cx: &Context<'_>, node: &ExportObject) -> bool {
     let is_delegated =
         |(registry, file): (&Arc<dyn DelegationRegistry>, cluster::FileKey)| registry.is_written(file, caller_id(cx));
-    local_writer(cx, || node.key()).is_some() || registry_key(cx, node).is_some_and(is_delegated)
+    local_writer(cx, || node.key()).is_some()
+        || misses_writers(cx, node, node.kind())
+        || registry_key(cx, node).is_some_and(is_delegated)
+}
+
+/// Whether a file of this kind in the export of `node` may have a write delegation that this node has not learnt of.
+/// The other nodes grant one without waiting for a node whose lease has expired.
+fn misses_writers(cx: &Context<'_>, node: &ExportObject, kind: FileKind) -> bool {
+    kind == FileKind::Regular && cx.server.delegation_mode(&node.export) == Delegations::On && !cx.server.may_mutate()
 }
 
 /// Returns the registry and the file's key in it, or `None` if no client of another node can have a write delegation.
@@ -71,6 +79,9 @@ fn caller_id(cx: &Context<'_>) -> Option<u64> {
 
 /// Flushes the file's write delegations at other nodes. Attributes requested since the returned time are current.
 pub async fn flush(cx: &Context<'_>, node: &ExportObject) -> Result<Instant, Status> {
+    if misses_writers(cx, node, node.kind()) {
+        return Err(Status::Delay);
+    }
     match registry_key(cx, node) {
         Some((registry, file)) => match flush_files(cx, registry, vec![file]).await {
             true => Ok(Instant::now()),
@@ -102,6 +113,9 @@ pub(super) fn access_now(
 ) -> Option<Result<Box<AccessAndAttributes>, SourceError>> {
     // Check first, because the holder may flush and return its delegation right after the cache is read.
     let may_be_written = cx.server.files.has_write_delegations() || registry_key(cx, node).is_some();
+    if misses_writers(cx, node, node.kind()) {
+        return None;
+    }
     let result = node.volume().look_now(user, &*node.file)?;
     Some(result.map(|AccessAndAttributes { may: rights, attributes }| {
         Box::new(AccessAndAttributes { may: rights, attributes: attributes.filter(|_| !may_be_written) })
@@ -111,7 +125,7 @@ pub(super) fn access_now(
 /// Returns a file's attributes if that needs no waiting.
 pub fn attributes_cached(cx: &Context<'_>, node: &ExportObject) -> Option<Result<FileAttributes, SourceError>> {
     match registry_key(cx, node) {
-        _ if local_writer(cx, || node.key()).is_some() => None,
+        _ if local_writer(cx, || node.key()).is_some() || misses_writers(cx, node, node.kind()) => None,
         Some((registry, file)) if registry.is_written(file, caller_id(cx)) => None,
         // Require valid cached attributes. Those just fetched from the source may lack a holder's dirty data.
         Some(_) => node.attributes_now(),
@@ -129,21 +143,30 @@ pub async fn attributes(cx: &Context<'_>, node: &ExportObject) -> Result<FileAtt
 
 /// The files of a listing that may have dirty data at other nodes' clients. Empty if write delegations are not in use.
 #[derive(Default)]
-pub struct ListedFiles(Vec<cluster::FileKey>);
+pub struct ListedFiles {
+    files: Vec<cluster::FileKey>,
+    misses_writers: bool,
+}
 
 impl ListedFiles {
     /// Adds a regular file, if write delegations are in use in the cluster.
     pub fn add(&mut self, cx: &Context<'_>, directory: &ExportObject, id: &ObjectId, kind: FileKind) {
+        self.misses_writers |= misses_writers(cx, directory, kind);
         if kind == FileKind::Regular && cx.server.delegation_registry().is_some_and(|registry| registry.are_written()) {
-            self.0.extend(directory.volume().shared_key_of(id));
+            self.files.extend(directory.volume().shared_key_of(id));
         }
     }
 
     /// Flushes the files' write delegations. Returns whether there were any, in which case the listing must be
     /// repeated.
     pub async fn flush(self, cx: &Context<'_>) -> Result<bool, Status> {
-        let Some(registry) = cx.server.delegation_registry().filter(|_| !self.0.is_empty()) else { return Ok(false) };
-        let written = registry.were_written(&self.0, caller_id(cx)).await;
+        if self.misses_writers {
+            return Err(Status::Delay);
+        }
+        let Some(registry) = cx.server.delegation_registry().filter(|_| !self.files.is_empty()) else {
+            return Ok(false);
+        };
+        let written = registry.were_written(&self.files, caller_id(cx)).await;
         if written.is_empty() || flush_files(cx, registry, written.clone()).await {
             Ok(!written.is_empty())
         } else {

@@ -24,7 +24,7 @@ const XATTR_NAME_MAX: usize = 255 - 5;
 fn validate_name(name: &[u8]) -> Result<&[u8], Status> {
     match name {
         [] => Err(Status::Inval),
-        _ if name.contains(&0) || std::str::from_utf8(name).is_err() => Err(Status::Inval),
+        _ if name.contains(&0) => Err(Status::Inval),
         _ if name.len() > XATTR_NAME_MAX => Err(Status::NameTooLong),
         _ => Ok(name),
     }

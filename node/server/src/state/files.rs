@@ -31,6 +31,7 @@ use self::{
 };
 use super::{
     StateKey,
+    holds::Origin,
     locks::{LockConflict, LockOwner, Ranges},
 };
 #[doc(hidden)]
@@ -77,6 +78,8 @@ struct FileState {
     /// Lock-owners whose requests are in doubt: the metadata store may have granted locks that this table lacks.
     in_doubt: Vec<Arc<LockOwner>>,
     pin: Option<Box<dyn OpenPin>>,
+    /// How to pin a file of a file server again.
+    origin: Option<Origin>,
 }
 
 /// Why an open or a lock is refused.
@@ -372,6 +375,7 @@ impl FileTable {
             history: 1 << 4 | 1 << 8 | 1 << 12,
             uid: NO_UID,
             is_placeholder,
+            confirmation: None,
         };
         if !is_lock {
             state.opens.insert(opened(stateid.other, stateid.seqid, false));
@@ -441,7 +445,18 @@ impl FileTable {
         // The owner's bytes are copied: a slice would keep the whole call's record in memory as long as the open.
         let OpenRequest { client, owner, access, deny, uid, fsid: _ } = request;
         let owner = Bytes::copy_from_slice(&owner);
-        state.opens.insert(Open { other, seqid: 1, client, owner, access, deny, history, uid, is_placeholder: false });
+        state.opens.insert(Open {
+            other,
+            seqid: 1,
+            client,
+            owner,
+            access,
+            deny,
+            history,
+            uid,
+            is_placeholder: false,
+            confirmation: None,
+        });
         self.stateids.insert(other, file);
         self.by_client.insert(client, file);
         Ok(Stateid { seqid: 1, other })

@@ -18,6 +18,7 @@ mod delegation_changes;
 mod delegations;
 mod exclusive;
 mod exports;
+mod freshness;
 mod grace;
 mod groups;
 mod handles;

@@ -164,16 +164,16 @@ async fn lookupp_leads_from_export_root_to_pseudo_root_and_stops(through: Mode) 
 }
 
 #[apply(in_each_mode)]
-async fn invalid_xattr_names_are_rejected(through: Mode) {
+async fn xattr_names_are_valid_as_on_linux(through: Mode) {
     let lab = Lab::default().mode(through);
     std::fs::write(lab.path("file"), "").unwrap();
     let running = lab.start().await;
     let session = running.client("a").await;
     let long = [b'x'; 251];
     let rows: [(&[u8], Status); 4] =
-        [(b"", Status::Inval), (b"a\0b", Status::Inval), (b"\xff", Status::Inval), (&long, Status::NameTooLong)];
-    for (bad, expected) in rows {
-        for op in [setxattr(SetXattrOption::Either, bad, "v"), getxattr(bad), removexattr(bad)] {
+        [(b"", Status::Inval), (b"a\0b", Status::Inval), (b"\xff", Status::Ok), (&long, Status::NameTooLong)];
+    for (name, expected) in rows {
+        for op in [setxattr(SetXattrOption::Either, name, "v"), getxattr(name), removexattr(name)] {
             assert_eq!(status(&session, at_then("data/file", [op.clone()])).await, expected, "{op:?}");
         }
     }

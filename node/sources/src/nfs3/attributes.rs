@@ -4,7 +4,7 @@
 //! attributes are comparable.
 
 use forebay_proto::nfs3::{Fattr, FileType, NfsTime, Sattr, SetTime as WireSetTime, WccData, access};
-use forebay_vfs::{AccessMask, FileAttributes, FileKind, SetAttributes, SetTime, SourceError, SourceFsid, Time};
+use forebay_vfs::{AccessMask, FileAttributes, FileKind, SetAttributes, SetTime, SourceFsid, Time};
 
 /// The bits requested in every ACCESS.
 pub(super) const ALL_ACCESS: u32 =
@@ -52,29 +52,27 @@ pub(super) fn access_mask(kind: FileKind, granted: u32) -> AccessMask {
 }
 
 /// Converts attributes to `sattr3`.
-///
-/// # Errors
-/// `EINVAL` for times before 1970 or after 2106, which NFSv3 cannot represent.
-pub(super) fn to_sattr(set: &SetAttributes) -> Result<Sattr, SourceError> {
-    Ok(Sattr {
+pub(super) fn to_sattr(set: &SetAttributes) -> Sattr {
+    Sattr {
         mode: set.masked_mode(),
         uid: set.uid,
         gid: set.gid,
         size: set.size,
-        accessed: set_time(set.accessed)?,
-        modified: set_time(set.modified)?,
-    })
+        accessed: set_time(set.accessed),
+        modified: set_time(set.modified),
+    }
 }
 
-fn set_time(time: Option<SetTime>) -> Result<WireSetTime, SourceError> {
-    Ok(match time {
+/// A time before 1970 or after 2106 is clamped, as Linux does on an NFSv3 mount.
+fn set_time(time: Option<SetTime>) -> WireSetTime {
+    match time {
         None => WireSetTime::Leave,
         Some(SetTime::Now) => WireSetTime::ServerTime,
-        Some(SetTime::To(time)) => {
-            let seconds = u32::try_from(time.seconds).map_err(|_| SourceError::Errno(libc::EINVAL))?;
-            WireSetTime::ClientTime(NfsTime { seconds, nanoseconds: time.nanoseconds })
-        }
-    })
+        Some(SetTime::To(time)) => WireSetTime::ClientTime(match u32::try_from(time.seconds) {
+            Ok(seconds) => NfsTime { seconds, nanoseconds: time.nanoseconds },
+            Err(_) => NfsTime { seconds: if time.seconds < 0 { 0 } else { u32::MAX }, nanoseconds: 0 },
+        }),
+    }
 }
 
 fn time(time: NfsTime) -> Time {
@@ -98,15 +96,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn out_of_range_times_are_rejected_and_others_preserved() {
+    fn out_of_range_times_are_clamped_and_others_preserved() {
         let set = |seconds| SetAttributes {
             modified: Some(SetTime::To(Time { seconds, nanoseconds: 7 })),
             ..SetAttributes::default()
         };
-        for seconds in [-1, 1 << 32] {
-            assert_eq!(to_sattr(&set(seconds)), Err(SourceError::Errno(libc::EINVAL)));
+        for (given, seconds) in [(-1, 0), (1 << 32, u32::MAX)] {
+            assert_eq!(to_sattr(&set(given)).modified, WireSetTime::ClientTime(NfsTime { seconds, nanoseconds: 0 }));
         }
-        let sattr = to_sattr(&set(u32::MAX.into())).unwrap();
+        let sattr = to_sattr(&set(u32::MAX.into()));
         assert_eq!(sattr.modified, WireSetTime::ClientTime(NfsTime { seconds: u32::MAX, nanoseconds: 7 }));
         assert_eq!(sattr.accessed, WireSetTime::Leave);
     }

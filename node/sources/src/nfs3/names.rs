@@ -44,7 +44,7 @@ impl Nfs3Source {
         let wanted = SetAttributes { mode: set.masked_mode().or(Some(FILE_MODE)), umask: None, ..wanted };
         let arguments = CreateArgs {
             place: lookup::dir_op_args(dir, name)?,
-            how: CreateHow::Guarded(attributes::to_sattr(&wanted)?),
+            how: CreateHow::Guarded(attributes::to_sattr(&wanted)),
         };
         let response = self.engine.call::<Create>(&self.mutation_request(by, Kind::Create), &arguments).await?;
         let resent = response.resent;
@@ -79,7 +79,7 @@ impl Nfs3Source {
         name: &[u8],
         set: &SetAttributes,
     ) -> Result<Option<CreateResult>, SourceError> {
-        let mut wanted = attributes::to_sattr(set)?;
+        let mut wanted = attributes::to_sattr(set);
         wanted.mode = wanted.mode.or(Some(FILE_MODE));
         for time in [&mut wanted.accessed, &mut wanted.modified] {
             if *time == WireSetTime::Leave {
@@ -109,7 +109,7 @@ impl Nfs3Source {
         set: &SetAttributes,
     ) -> Result<CreateResult, SourceError> {
         let (set, mark) = marked(set);
-        let (location, mut attributes) = (lookup::dir_op_args(dir, name)?, attributes::to_sattr(&set)?);
+        let (location, mut attributes) = (lookup::dir_op_args(dir, name)?, attributes::to_sattr(&set));
         let request = self.mutation_request(by, Kind::Make);
         let response: Response<Outcome<Created, WccData>> = match object {
             NewObject::Directory => {

@@ -178,7 +178,7 @@ impl Nfs3Source {
         file: &ObjectId,
         set: &SetAttributes,
     ) -> Result<WccData, SourceError> {
-        let (wcc, resent) = self.setattr(by, file, attributes::to_sattr(set)?).await?;
+        let (wcc, resent) = self.setattr(by, file, attributes::to_sattr(set)).await?;
         let attributes = self.or_getattr(by, &file.handle, wcc.after).await?;
         Ok(WccData { before: attributes::before(&wcc).filter(|_| !resent), attributes })
     }

@@ -101,12 +101,11 @@ pub(super) async fn dial_with(
 }
 
 /// Sends one operation without SEQUENCE that releases state. An error is only logged.
-pub(super) async fn send_final(engine: &Engine, session: &Session, op: Op) {
-    if let Some(link) = session.links().first()
-        && let Err(error) = call_sessionless(engine, link, session.minor_version, op).await
-    {
-        tracing::debug!(%error, "cannot release state at the source");
-    }
+/// Returns whether it has succeeded.
+pub(super) async fn send_final(engine: &Engine, session: &Session, op: Op) -> bool {
+    let Some(link) = session.links().into_iter().next() else { return false };
+    let sent = call_sessionless(engine, &link, session.minor_version, op).await;
+    sent.inspect_err(|error| tracing::debug!(%error, "cannot release state at the source")).is_ok()
 }
 
 /// Connects and creates a session that is ready for use.

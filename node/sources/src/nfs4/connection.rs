@@ -10,7 +10,7 @@ use forebay_telemetry::panics::permanent;
 use tokio::{sync::mpsc, task::JoinHandle, time::timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{Nfs4Options, callback, connect, engine::Engine, session_monitor};
+use super::{Nfs4Options, callback, connect, engine::Engine, session::Session, session_monitor};
 use crate::counters::SourceCounters;
 
 /// Capacity of the callback queue.
@@ -55,9 +55,7 @@ impl Nfs4Connection {
         let release = async {
             let Some(session) = session else { return };
             self.engine.opens.close_all(&self.engine).await;
-            let destroy = |id| Op::DestroySession(DestroySessionArgs { session: id });
-            let all = session.ids().into_iter().map(|id| connect::send_final(&self.engine, &session, destroy(id)));
-            futures_util::future::join_all(all).await;
+            self.destroy(&session).await;
             let destroy = Op::DestroyClientid(DestroyClientidArgs { clientid: session.clientid });
             connect::send_final(&self.engine, &session, destroy).await;
         };
@@ -68,6 +66,24 @@ impl Nfs4Connection {
         for task in tasks {
             let _ = timeout(CLOSE_TIMEOUT, task).await;
         }
+    }
+
+    /// See [`crate::internal::detach`].
+    pub(crate) async fn detach(&self) -> bool {
+        let session = self.engine.session.borrow().clone();
+        let is_ended = match session {
+            Some(session) => timeout(CLOSE_TIMEOUT, self.destroy(&session)).await == Ok(true),
+            None => true,
+        };
+        self.abort();
+        is_ended
+    }
+
+    /// Returns whether the server has destroyed the session, and those that were added to it.
+    async fn destroy(&self, session: &Session) -> bool {
+        let destroy = |id| Op::DestroySession(DestroySessionArgs { session: id });
+        let all = session.ids().into_iter().map(|id| connect::send_final(&self.engine, session, destroy(id)));
+        !futures_util::future::join_all(all).await.contains(&false)
     }
 
     /// Stops the background tasks and closes the TCP connections, without telling the server.

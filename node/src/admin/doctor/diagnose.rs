@@ -152,15 +152,15 @@ fn check_source(old: &SourceSample, new: &SourceSample, seconds: f64, findings: 
             millis(queue)
         );
         let advice = "The source or the network path to it is slow. Warm the cache (`forebay warm`), revalidate less \
-            often (acregmin, acdirmin, policy=read-mostly), or move the node closer to the source.";
+            often (acregmin, acdirmin, policy=read-mostly with ro), or move the node closer to the source.";
         add_finding(findings, Severity::Warning, "source-latency", why, advice);
     }
 }
 
 fn check_budget(old: &SourceSample, new: &SourceSample, seconds: f64, findings: &mut Vec<Finding>) {
     let advice = "Reduce the load on the source with longer attribute timeouts (acregmin, acdirmin), \
-        policy=read-mostly or a cache that fits the working set. Or switch it to provisioned or elastic throughput, \
-        and set `budget=` to match.";
+        policy=read-mostly with ro, or a cache that fits the working set. Or switch it to provisioned or elastic \
+        throughput, and set `budget=` to match.";
     let url = &new.url;
     let delayed = new.delayed.saturating_sub(old.delayed);
     let refused = new.refused.saturating_sub(old.refused);
@@ -391,8 +391,8 @@ fn check_clients(before: &Sample, after: &Sample, seconds: f64, findings: &mut V
         let ratio = hits / (hits + misses);
         why += &format!("; {} of the names were cached", percent(ratio));
         if ratio < NAME_HITS_HIGH && after.sources.iter().any(|source| !source.scratch) {
-            advice += " On the node, use policy=read-mostly for exports whose files do not change, to revalidate \
-                names less often.";
+            advice += " On the node, use policy=read-mostly with ro for exports whose files do not change, to \
+                revalidate names less often.";
         }
     }
     add_finding(findings, Severity::Warning, "metadata", why, &advice);

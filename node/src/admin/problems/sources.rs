@@ -1,7 +1,8 @@
 //! Problems of a node's exports and their sources.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
+use forebay_cache::internal::clock_offset;
 use forebay_vfs::SourceError;
 
 use crate::{
@@ -28,6 +29,7 @@ pub(super) fn add(admin: &AdminState, findings: &mut Vec<Finding>) {
             findings.extend(root_problem(source));
         }
     }
+    add_clocks(&sources, findings);
     findings.extend(down.into_iter().map(|(server, sources)| unreachable(server, &sources)));
     add_owners(admin, findings);
     for why in admin.exports.iter().flat_map(|exports| exports.open_rules()) {
@@ -94,6 +96,17 @@ pub(crate) fn root_problem(source: &NetworkSource) -> Option<Finding> {
     };
     let why = format!("{export} is unusable: cannot open {url}: {cause}");
     Some(Finding { severity: Severity::Critical, what: what.into(), why, advice: advice.into() })
+}
+
+fn add_clocks(sources: &[Arc<NetworkSource>], findings: &mut Vec<Finding>) {
+    let offsets = sources.iter().filter_map(|source| Some((source.server(), clock_offset(&source.cached)?)));
+    for (server, offset) in offsets.collect::<BTreeMap<_, _>>() {
+        let direction = if offset > 0 { "ahead of" } else { "behind" };
+        let why = format!("the clock of {server} is about {} s {direction} this node's", offset.unsigned_abs());
+        let advice = "Synchronise both with NTP. A node that has not written to the server may miss the second of two \
+                      changes that get the same ctime.";
+        add_finding(findings, Severity::Warning, "source-clock", why, advice);
+    }
 }
 
 fn add_owners(admin: &AdminState, findings: &mut Vec<Finding>) {

@@ -10,6 +10,7 @@ use forebay_cache::{CachedOptions, CachedVolume, Consistency, Policy};
 use forebay_fixtures::{HANG_TIMEOUT, apply, superuser};
 use forebay_vfs::{
     Credentials, NewObject, SeekWhat, SetAttributes, SourceError,
+    internal::{CachingVolume, Client},
     volume::{FileAt, NameIn, Object, Volume},
 };
 
@@ -199,6 +200,8 @@ async fn file_that_was_opened_after_its_removal_stays_readable_until_it_is_close
         let cluster = read_mostly(nodes).await;
         for member in cluster.members.values() {
             let (name, volume, user) = (format!("at {}", member.id.0), volume(member), superuser());
+            // Permissions have coarse times, and are not cached in the tick of an expiry.
+            tokio::time::sleep(Duration::from_millis(125)).await;
             cluster.files.put(&name, b"old");
             let file = walk(member, &name).await.unwrap();
             cat(member, &file).await.unwrap();
@@ -368,4 +371,40 @@ async fn mutation_applies_to_all_spellings_at_a_source_that_ignores_case() {
         writer.rename(&user, from, to, &|_| false).await.unwrap();
         assert_exists(false).await;
     }
+}
+
+#[apply(in_virtual_time)]
+async fn node_takes_the_stale_entries_of_the_owners_in_an_outage() {
+    for serve_stale in [Duration::from_secs(60), Duration::ZERO] {
+        for node in 2..=3 {
+            let cluster = start(3, Policy { serve_stale, ..Policy::preset(Consistency::CloseToOpen) }).await;
+            cluster.files.put("tools/bin/tool", b"old");
+            cat(cluster.node(1), &walk(cluster.node(1), "tools/bin/tool").await.unwrap()).await.unwrap();
+            cluster.upstream.down.store(true, Ordering::Relaxed);
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            let member = cluster.node(node);
+            let read = async { cat(member, &walk(member, "tools/bin/tool").await?).await };
+            let expected = if serve_stale.is_zero() { Err(SourceError::Unavailable) } else { Ok(b"old".to_vec()) };
+            assert_eq!(read.await, expected, "node {node}");
+        }
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn nodes_share_one_revalidation_a_second_for_writers() {
+    let cluster = read_mostly(3).await;
+    cluster.files.put("file", b"one");
+    let round = async || {
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        for member in cluster.members.values() {
+            let writer = volume(member).view(Client::Writer);
+            let file = writer.lookup(&superuser(), &(member.root.clone() as _), b"file").await.unwrap();
+            writer.revalidate_for_stateless_open(&superuser(), &file).await.unwrap();
+            cat(member, &file).await.unwrap();
+        }
+        cluster.upstream.take_calls()
+    };
+    round().await;
+    round().await;
+    assert_eq!(round().await, [("lookup_attributes", 2)].into(), "the directory and the file");
 }

@@ -394,5 +394,10 @@ async fn waits_are_attributed_to_their_cause() {
     assert_eq!(grown(), ["open"]);
     tokio::time::sleep(TIMEOUT).await;
     client.stat("").await.unwrap();
+    assert_eq!(grown(), ["open"], "a longer timeout would not help a directory");
+    let policy = forebay_cache::Policy { consistency: Consistency::Scratch, ..client.bench.cached.policy() };
+    client.bench.cached.reconfigure(forebay_cache::CachedOptions { policy, ..client.bench.cached.options() });
+    tokio::time::sleep(2 * TIMEOUT).await;
+    client.stat("").await.unwrap();
     assert_eq!(grown(), ["expired"]);
 }

@@ -53,7 +53,7 @@ async fn change_before_a_mutation_is_visible_after_it() {
 
 #[apply(in_virtual_time)]
 async fn change_behind_a_mutation_is_visible_within_the_policy_however_many_follow() {
-    for (consistency, limit) in [(Consistency::Scratch, 60), (Consistency::CloseToOpen, 30)] {
+    for (consistency, limit) in [(Consistency::Scratch, 60), (Consistency::CloseToOpen, 1)] {
         let bench = bench(consistency).await;
         *bench.upstream.concurrent_rename.lock().unwrap() = Some(("9", "moved"));
         for number in 0..4 {
@@ -102,7 +102,7 @@ async fn opens_in_a_busy_directory_still_share_a_revalidation() {
 }
 
 #[apply(in_virtual_time)]
-async fn appends_in_quick_succession_cost_one_call_each_under_read_mostly() {
+async fn each_append_costs_a_revalidation_and_a_write_under_read_mostly() {
     let policy = forebay_cache::Policy::preset(Consistency::Scratch);
     let lab = Lab::default().in_memory().cached(forebay_cache::CachedOptions { policy, ..Default::default() });
     lab.files().put("log", "");
@@ -118,8 +118,5 @@ async fn appends_in_quick_succession_cost_one_call_each_under_read_mostly() {
         sleep(Duration::from_millis(900)).await;
         append(at).await;
     }
-    assert_eq!(upstream.take_calls(), [("write", 19)].into());
-    sleep(Duration::from_millis(1100)).await;
-    append(20).await;
-    assert_eq!(upstream.take_calls(), [("lookup_attributes", 1), ("write", 1)].into());
+    assert_eq!(upstream.take_calls(), [("lookup_attributes", 19), ("write", 19)].into());
 }

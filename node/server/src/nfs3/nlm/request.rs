@@ -19,7 +19,7 @@ use crate::{
     cluster_state::locks::stored_conflict,
     files::{Delegations, ExportObject},
     nfs3::{RETRY_DELAY, RETRY_TIMEOUT, object},
-    ops::{self, Context, admission, break_delegation, write_delegation},
+    ops::{self, Context, admission, break_delegation, open_pin, write_delegation},
     server::Server,
     state::{
         files::{Need, Requested},
@@ -144,7 +144,11 @@ impl Request {
         change: impl Fn(bool) -> HostChange,
     ) -> Result<Option<Applied>, Failure> {
         // A reclaim cannot wait for a recall, and no delegations are granted while one is expected.
-        let _delegations = if cx.server.awaits_hosts() { None } else { self.recall(cx).await? };
+        let mut _delegations = None;
+        if !cx.server.awaits_hosts() {
+            _delegations = self.recall(cx).await?;
+            self.node.revalidate_to_lock(cx.caller, self.lock.exclusive).await?;
+        }
         let _turn = cx.server.lock_turn(self.node.identity()).await;
         if self.conflict(cx).await?.is_some() && self.local_conflict(cx.server).is_some() {
             return Ok(None);
@@ -152,6 +156,7 @@ impl Request {
         let applied = propose(cx, change).await?;
         if applied == Applied::Done {
             cx.server.nlm.labels.insert(self.key(), FileLabel { fsid: self.node.fsid, inode: self.node.inode() });
+            open_pin::on_host_lock(cx.server, &self.node, cx.credentials(&self.node));
         }
         Ok(Some(applied))
     }

@@ -174,6 +174,12 @@ impl Delegations {
         self.counts.contains_key(&client)
     }
 
+    pub(super) fn of_client(&self, client: ClientId) -> impl Iterator<Item = (StateKey, &DelegationInfo)> {
+        let files = self.is_holder(client).then_some(&self.files).into_iter().flatten();
+        let all = files.flat_map(|(file, entries)| entries.iter().map(move |entry| (*file, &entry.info)));
+        all.filter(move |(_, info)| info.client == client)
+    }
+
     fn find(&self, file: StateKey, client: ClientId, other: &Other) -> Option<&Delegation> {
         let entries = self.files.get(&file)?;
         entries.iter().find(|entry| entry.info.stateid.other == *other && entry.info.client == client)

@@ -3,12 +3,14 @@
 use std::{
     collections::BTreeSet,
     ops::{Deref, Range},
+    sync::Arc,
 };
 
 use bytes::Bytes;
-use forebay_proto::nfs4::ClientId;
+use forebay_proto::nfs4::{ClientId, Stateid};
+use forebay_vfs::internal::Confirmation;
 
-use super::{Other, ShareBits, StateKey};
+use super::{FileTable, Other, ShareBits, StateKey};
 
 #[derive(Debug)]
 pub(super) struct Open {
@@ -24,6 +26,37 @@ pub(super) struct Open {
     pub(super) uid: u32,
     /// A placeholder for the open of an imported lock, until the client uses the real open stateid here.
     pub(super) is_placeholder: bool,
+    /// Set if the OPEN was answered before the source had confirmed its attributes.
+    pub(super) confirmation: Option<Arc<dyn Confirmation>>,
+}
+
+impl FileTable {
+    /// Records how the latest OPEN of an open was answered. The open-owner's earlier descriptors share the stateid, so
+    /// their confirmation stays while they could mix two versions.
+    pub(crate) fn set_confirmation(
+        &mut self,
+        file: StateKey,
+        client: ClientId,
+        stateid: &Stateid,
+        confirmation: Option<Arc<dyn Confirmation>>,
+    ) {
+        let open = self.files.get_mut(&file).and_then(|state| state.opens.find_mut(client, &stateid.other));
+        if let Some(open) = open.filter(|open| open.confirmation.as_ref().is_none_or(|earlier| !earlier.may_mix())) {
+            open.confirmation = confirmation;
+        }
+    }
+
+    /// The confirmation of an open, by its stateid or that of one of its locks.
+    pub(crate) fn confirmation(
+        &self,
+        file: StateKey,
+        client: ClientId,
+        stateid: &Stateid,
+    ) -> Option<Arc<dyn Confirmation>> {
+        let state = self.files.get(&file)?;
+        let lock = state.locks.iter().find(|lock| lock.other == stateid.other);
+        state.opens.find(client, lock.map_or(&stateid.other, |lock| &lock.open))?.confirmation.clone()
+    }
 }
 
 /// The opens of one file. A shared library may be open on thousands of clients, so they are sorted by client.
@@ -86,7 +119,11 @@ impl OpenFiles {
         self.0.remove(&(client.0, file.0));
     }
 
+    pub(super) fn of(&self, client: ClientId) -> impl Iterator<Item = StateKey> {
+        self.0.range((client.0, 0)..=(client.0, u128::MAX)).map(|(_, file)| StateKey(*file))
+    }
+
     pub(super) fn first(&self, client: ClientId) -> Option<StateKey> {
-        self.0.range((client.0, 0)..=(client.0, u128::MAX)).next().map(|(_, file)| StateKey(*file))
+        self.of(client).next()
     }
 }

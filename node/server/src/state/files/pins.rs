@@ -1,11 +1,60 @@
 //! The pins that keep a file usable without a name, for as long as it is open or delegated.
 
+use forebay_proto::nfs4::ClientId;
 use forebay_vfs::remote::OpenPin;
 
-use super::FileTable;
-use crate::state::StateKey;
+use super::{FileTable, StateTable};
+use crate::state::{
+    StateKey,
+    holds::{Holder, Holds, Origin, SharedPin},
+};
+
+impl StateTable {
+    /// Adds the files that a client may have open to `holds`, before its state here is freed.
+    pub(crate) fn hold_for(&self, client: ClientId, holds: &Holds) {
+        for shard in &self.shards {
+            let held: Vec<_> = shard.lock().held_by(client).collect();
+            for (origin, holder) in held {
+                let file = origin.node.key();
+                holds.add(file, Some(origin), [holder]);
+                let pin = holds.lacks_pin(file).then(|| shard.lock().share_pin(file)).flatten();
+                pin.into_iter().for_each(|pin| holds.set_pin(file, pin));
+            }
+        }
+    }
+}
 
 impl FileTable {
+    /// Records how an open file was reached, unless that is known.
+    pub(crate) fn set_origin(&mut self, file: StateKey, origin: impl FnOnce() -> Origin) {
+        if let Some(state) = self.files.get_mut(&file) {
+            state.origin.get_or_insert_with(origin);
+        }
+    }
+
+    /// A client's opens of files of file servers, and those of its delegations that have pins.
+    fn held_by(&self, client: ClientId) -> impl Iterator<Item = (Origin, Holder)> {
+        let files = self.by_client.of(client).filter_map(|file| self.files.get(&file));
+        let opens = files.flat_map(move |state| {
+            let opens = state.opens.of(client).iter().filter(|open| !open.is_placeholder);
+            opens.filter_map(move |open| Some((state.origin.clone()?, Holder::open(client, open.other, &open.owner))))
+        });
+        let pinned = self
+            .delegations
+            .of_client(client)
+            .filter(|(file, info)| !info.node.file.is_small() && !self.lacks_pin(*file));
+        let origins = pinned.map(|(_, info)| Origin { node: info.node.clone(), user: info.user.clone() });
+        opens.chain(origins.map(move |origin| (origin, Holder::Delegation { client: client.0 })))
+    }
+
+    /// The file's pin, which stays in the table too.
+    fn share_pin(&mut self, file: StateKey) -> Option<SharedPin> {
+        let of_opens = self.files.get_mut(&file).and_then(|state| state.pin.take());
+        let pin = SharedPin::new(of_opens.or_else(|| self.delegations.pins.remove(&file))?);
+        self.set_pin(file, Box::new(pin.clone()));
+        Some(pin)
+    }
+
     /// Whether an open file has an effective pin, so that it stays usable without a name.
     pub fn is_pinned(&self, file: StateKey) -> bool {
         self.files.get(&file).is_some_and(|state| state.pin.as_ref().is_some_and(|pin| pin.holds()))

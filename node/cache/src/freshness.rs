@@ -1,0 +1,148 @@
+//! The freshness rule: whether a cache entry may answer a call. `docs/consistency.md` has it as a table.
+//!
+//! Names, listings and missing names are as fresh as their directory's entry. Permissions and link targets are as fresh
+//! as their object's. The module reads no clock and does no I/O.
+
+use std::time::{Duration, Instant};
+
+use forebay_vfs::{FileKind, internal::Client};
+
+use crate::{
+    file::{FileState, Freshness},
+    policy::{Consistency, LookupCache, OnPartition, Policy, SMALL_FILE_MAX},
+};
+
+/// An object that has not changed for this long is *quiet*: unlikely to have changed in the last second.
+pub(crate) const QUIET_AFTER: Duration = Duration::from_secs(60);
+
+/// What a call needs an entry for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Operation {
+    /// Data, and anything else that continues a call for which the entry was validated.
+    Read,
+    /// Attributes and permissions, and a directory's names.
+    Attributes(Client),
+    /// A directory's proof that a name does not exist.
+    MissingName(Client),
+    /// An NFSv4 OPEN for reading. `is_whole`: all of the file's data is cached.
+    Open {
+        is_whole: bool,
+    },
+    /// A call that may be an open without an OPEN: from an NFSv3 client or another cache, or a READLINK.
+    StatelessOpen {
+        is_whole: bool,
+        may_modify: bool,
+    },
+    SharedLock,
+    /// An NFSv4 OPEN for writing, or an exclusive lock.
+    Write,
+}
+
+/// What is known of an entry beyond its own state.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Standing {
+    /// No other node can have mutated the object since it was cached.
+    pub(crate) is_coherent: bool,
+    /// A refresh, a repair or a mutation under another filehandle has ended its attribute timeout.
+    pub(crate) is_expired: bool,
+    /// See [`QUIET_AFTER`]. It matters only for [`Operation::Open`] and [`Operation::MissingName`].
+    pub(crate) is_quiet: bool,
+    /// This call has tried to revalidate the entry, and the source did not answer.
+    pub(crate) is_source_down: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Serve,
+    /// Serve, and revalidate with [`Freshness::Open`] in the background.
+    ServeAndConfirm,
+    /// Serve, because the source is down.
+    ServeStale,
+    Revalidate(Freshness),
+    Gone,
+}
+
+impl Verdict {
+    /// Whether the call is answered from the entry.
+    pub(crate) fn is_hit(self) -> bool {
+        matches!(self, Self::Serve | Self::ServeAndConfirm | Self::ServeStale)
+    }
+}
+
+/// Decides for a call that `began` then.
+#[inline]
+pub(crate) fn decide(
+    entry: &FileState,
+    operation: Operation,
+    policy: &Policy,
+    standing: Standing,
+    began: Instant,
+) -> Verdict {
+    if entry.is_retained() {
+        return Verdict::Serve;
+    }
+    if entry.gone {
+        return Verdict::Gone;
+    }
+    let need = need(entry, operation, policy, standing.is_quiet, began);
+    let satisfies = |need| standing.is_coherent && !standing.is_expired && entry.is_fresh(policy, need, began);
+    let may_confirm = need == Freshness::Open && policy.consistency == Consistency::Scratch && standing.is_quiet;
+    // Another node may still reach the source and mutate the object.
+    let is_protected = standing.is_coherent || policy.on_partition == OnPartition::Serve;
+    if satisfies(need) {
+        Verdict::Serve
+    } else if may_confirm && matches!(operation, Operation::Open { .. }) && satisfies(Freshness::Recent) {
+        Verdict::ServeAndConfirm
+    } else if standing.is_source_down
+        && operation != Operation::Write
+        && is_protected
+        && entry.is_servable(policy, began)
+    {
+        Verdict::ServeStale
+    } else {
+        Verdict::Revalidate(need)
+    }
+}
+
+/// How fresh an entry must be for an operation while the source answers.
+#[inline]
+pub(crate) fn need(
+    entry: &FileState,
+    operation: Operation,
+    policy: &Policy,
+    is_quiet: bool,
+    now: Instant,
+) -> Freshness {
+    let is_read_mostly = policy.consistency == Consistency::Scratch;
+    // One READ returns a small file, unless its timeout ends between the open and that READ.
+    let is_read_at_once = || is_read_mostly && entry.attributes.size <= SMALL_FILE_MAX && !entry.is_expiring(now);
+    match (operation, entry.attributes.kind) {
+        (Operation::Write, _) => Freshness::Now,
+        (Operation::SharedLock, _) => Freshness::Recent,
+        (Operation::MissingName(_), _) if policy.lookupcache != LookupCache::All => Freshness::Now,
+        (Operation::MissingName(_), _) if !is_read_mostly && !is_quiet => Freshness::Now,
+        (Operation::Attributes(client) | Operation::MissingName(client), FileKind::Directory) => {
+            directory_need(policy, client)
+        }
+        (Operation::Open { is_whole: false }, FileKind::Regular) => Freshness::Open,
+        (
+            Operation::Open { is_whole: true } | Operation::StatelessOpen { is_whole: true, may_modify: false },
+            FileKind::Regular,
+        ) if is_read_at_once() => Freshness::Timeout,
+        // The target of a replaced link may be gone, and clients do not retry after ENOENT.
+        (Operation::Open { .. } | Operation::StatelessOpen { .. }, _) => Freshness::Recent,
+        (Operation::Read | Operation::Attributes(_) | Operation::MissingName(_), _) => Freshness::Timeout,
+    }
+}
+
+/// How fresh a directory must be for its attributes and names.
+#[inline]
+pub(crate) fn directory_need(policy: &Policy, client: Client) -> Freshness {
+    match (policy.consistency, client) {
+        (Consistency::Scratch, Client::Reader) => Freshness::Timeout,
+        _ => Freshness::Recent,
+    }
+}
+
+#[cfg(test)]
+mod tests;

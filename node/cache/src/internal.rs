@@ -1,0 +1,14 @@
+//! What the node needs of a cache beyond its released interface. Unstable: this module is not covered by the
+//! compatibility promise.
+
+use crate::CachedSource;
+
+/// Declares whether the source changes only through the cache. Writers then keep the attribute timeouts of readers.
+pub fn set_sole_writer(source: &CachedSource, is_sole_writer: bool) {
+    source.context.set_sole_writer(is_sole_writer);
+}
+
+/// By how many seconds the source's clock is ahead of this node's, if recent mutations have shown an offset.
+pub fn clock_offset(source: &CachedSource) -> Option<i64> {
+    source.context.clock.proven_offset()
+}

@@ -1,0 +1,98 @@
+//! The operations of a [`CachedVolume`] that a volume without a cache lacks.
+
+use std::{pin::pin, sync::Arc, time::Instant};
+
+use async_trait::async_trait;
+use forebay_vfs::{
+    Credentials, FileKind,
+    internal::{CachingVolume, Client, Confirmation, LockKind, StatelessOpen},
+    remote::Health,
+    volume::{EntrySink, ListLimits, Object, Volume, downcast, downcast_arc},
+};
+
+use super::{CachedVolume, Result};
+use crate::{
+    CachedFile, Consistency,
+    directory::{ListRequest, Reader},
+    file::{Freshness, Needs},
+    freshness::Operation,
+    policy::SMALL_FILE_MAX,
+};
+
+#[async_trait]
+impl CachingVolume for CachedVolume {
+    fn view(&self, client: Client) -> Arc<dyn Volume> {
+        Arc::new(Self(self.0.view(client)))
+    }
+
+    fn is_source_down(&self) -> bool {
+        self.0.remote().health() == Health::Down
+    }
+
+    async fn revalidate_to_lock(&self, user: &Credentials, file: &Arc<dyn Object>, kind: LockKind) -> Result<()> {
+        let file = downcast_arc(file)?;
+        let operation = if kind == LockKind::Exclusive { Operation::Write } else { Operation::SharedLock };
+        self.on(user, &file, self.0.attributes.revalidate(user, &file, operation, Instant::now())).await.map(drop)
+    }
+
+    async fn open_statelessly(
+        &self,
+        user: &Credentials,
+        file: &Arc<dyn Object>,
+        began: Instant,
+    ) -> Result<StatelessOpen> {
+        let file: Arc<CachedFile> = downcast_arc(file)?;
+        let operation = self.0.directories.stateless_open(user, &file, &file.state(), began);
+        // The outcome of a mutation in flight could not be told from another machine's change.
+        let may_be_misled = || {
+            let state = file.state();
+            self.0.client == Client::Writer
+                && state.changing == 0
+                && self.0.attributes.may_modify(user, &file, &state, began)
+        };
+        let revalidation = pin!(self.0.attributes.revalidate(user, &file, operation, began));
+        let revalidation = self.0.prefetcher.demand(user, &file, Needs::ATTRIBUTES | Needs::FRESH, revalidation);
+        Ok(match self.on_open(user, &file, revalidation).await? {
+            validated if !validated.is_stale => StatelessOpen::Validated,
+            validated if may_be_misled() => StatelessOpen::StaleForWriter(Box::new(validated.attributes)),
+            _ => StatelessOpen::Stale,
+        })
+    }
+
+    fn confirm_open(
+        &self,
+        user: &Credentials,
+        file: &Arc<dyn Object>,
+        began: Instant,
+    ) -> Option<Arc<dyn Confirmation>> {
+        self.0.data.confirm_open(user, &downcast_arc(file).ok()?, began)
+    }
+
+    /// A holder's calls do not reach the node, so it keeps the attribute timeout where other clients have the one-second
+    /// rule. The default policy has no delegations unless the operator accepts that. `read-mostly` has, and so withholds
+    /// these.
+    fn may_delegate(&self, user: &Credentials, object: &dyn Object, is_write: bool) -> bool {
+        let Ok(file) = downcast::<CachedFile>(object) else { return false };
+        if self.0.policy().consistency != Consistency::Scratch {
+            return true;
+        }
+        let is_writer = self.0.directories.need() == Freshness::Recent;
+        if file.kind() == FileKind::Directory {
+            return !is_writer;
+        }
+        let state = file.state();
+        // A write delegation is never a default.
+        let may_be_misled = is_writer && !is_write && self.0.attributes.may_modify(user, file, &state, Instant::now());
+        state.attributes.size <= SMALL_FILE_MAX && !may_be_misled
+    }
+
+    async fn list_for_cache(
+        &self,
+        user: &Credentials,
+        dir: &Arc<dyn Object>,
+        (cookie, limits): (u64, ListLimits),
+        sink: EntrySink<'_>,
+    ) -> Result<bool> {
+        self.list(user, dir, ListRequest { cookie, limits, reader: Some(Reader::Cache) }, sink).await
+    }
+}

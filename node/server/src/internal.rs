@@ -1,0 +1,35 @@
+//! What the node needs of the server beyond its released interface. Unstable: this module is not covered by the
+//! compatibility promise.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{server::Server, state::holds::HeldFile};
+
+/// Keeps the files of migrated clients and of NFSv3 locks pinned at the right node, for as long as the server runs.
+pub async fn watch_holds(server: Arc<Server>) {
+    server.watch_holds().await;
+}
+
+/// Has other nodes pin the files that this draining node has pinned for its former clients. Returns whether they have.
+pub async fn hand_over_holds(server: &Server) -> bool {
+    server.hand_over_holds().await
+}
+
+/// The files that a standalone node holds for NFSv3 locks, which no client reclaims after a restart.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct HeldFiles(Vec<HeldFile>);
+
+impl HeldFiles {
+    /// `None` if no client may have a file open or locked.
+    pub fn of(server: &Server) -> Option<Self> {
+        let is_in_use = server.files.counts().0 > 0 || server.files.has_delegations() || !server.holds.is_empty();
+        is_in_use.then(|| Self(server.held_files()))
+    }
+
+    /// Holds and pins the files again. Returns `false` if a source is unavailable.
+    pub async fn restore(&self, server: &Arc<Server>) -> bool {
+        server.accept_holds(self.0.clone()).await
+    }
+}

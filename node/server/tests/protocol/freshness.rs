@@ -1,0 +1,236 @@
+//! What clients see of out-of-band changes and outages, by the freshness rule of `docs/consistency.md`.
+
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
+
+use forebay_cache::{CachedOptions, Consistency, Policy};
+use forebay_client::Session;
+use forebay_fixtures::{
+    Lab, Running, apply, credential, done,
+    holder::{Holder, OnRecall},
+    model::Content,
+    nfs3_client::{Client, dir_op},
+    nlm_host::Host,
+    no_squash,
+    ops::*,
+    status,
+};
+use forebay_proto::{
+    nfs3::{self, nlm},
+    nfs4::{Attr, Attributes, LockType, Stateid, Status, attr::KNOWS_REMOVED, ops::open::OpenDelegation},
+    xdr::Opaque,
+};
+use forebay_server::files::{Delegations, ExportOptions};
+use tokio::time::sleep;
+
+const DEFAULT: Consistency = Consistency::CloseToOpen;
+const READ_MOSTLY: Consistency = Consistency::Scratch;
+const RW: bool = false;
+const RO: bool = true;
+/// Longer than the one-second rule, and shorter than any attribute timeout.
+const A_WHILE: Duration = Duration::from_millis(1_100);
+const LARGE: usize = 3 << 20;
+
+/// Serves a quiet tree with `file`, `large` and `shot/out/frame`.
+async fn start(consistency: Consistency, read_only: bool) -> (Lab, Running) {
+    let options = ExportOptions { read_only, delegations: Delegations::Read, ..no_squash() };
+    let cached = CachedOptions { policy: Policy::preset(consistency), readahead: 0, ..CachedOptions::default() };
+    let lab = Lab::new(vec![("/data", options)]).in_memory().cached(cached);
+    lab.files().put("file", "one");
+    lab.files().put("large", vec![1; LARGE]);
+    lab.files().put("shot/out/frame", "one");
+    sleep(Duration::from_secs(61)).await;
+    let running = lab.start().await;
+    (lab, running)
+}
+
+async fn size_of(client: &Session, path: &str) -> Option<u64> {
+    let replies = done(client, at_then(path, [getattr(&[Attr::Size])])).await;
+    Attributes::from_fattr(&value!(replies, GetAttr)).unwrap().size
+}
+
+async fn opened(client: &Session, name: &str, access: u32) -> Stateid {
+    value!(done(client, at_then("data", [open("o", name, access, 0)])).await, Open).stateid
+}
+
+async fn version3(running: &Running) -> (Client, nfs3::FileHandle) {
+    let client = Client::connect(running.address, credential(0)).await;
+    let root = client.mount("/data").await;
+    (client, root)
+}
+
+#[apply(in_virtual_time)]
+async fn names_are_current_within_a_second_except_for_readers_under_read_mostly() {
+    for (consistency, read_only, is_current) in
+        [(DEFAULT, RW, true), (DEFAULT, RO, true), (READ_MOSTLY, RW, true), (READ_MOSTLY, RO, false)]
+    {
+        let (lab, running) = start(consistency, read_only).await;
+        let client = running.client("a").await;
+        let count = async || {
+            let listed = done(&client, at_then("data/shot", [readdir(0, [0; 8], 9000, &[Attr::Size])])).await;
+            value!(listed, ReadDir).entries.len()
+        };
+        assert_eq!((count().await, status(&client, at("data/shot/out/frame")).await), (1, Status::Ok));
+        lab.files().rename("shot/out", "shot/kept");
+        lab.files().create("shot/out", Content::EMPTY_DIRECTORY);
+        sleep(A_WHILE).await;
+        let expected = if is_current { (Status::NoEnt, 2) } else { (Status::Ok, 1) };
+        let seen = (status(&client, at("data/shot/out/frame")).await, count().await);
+        assert_eq!(seen, expected, "{consistency:?}, read-only: {read_only}");
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn locks_and_opens_for_writing_revalidate_under_every_policy() {
+    for consistency in [DEFAULT, READ_MOSTLY] {
+        let (lab, running) = start(consistency, RW).await;
+        let (client, host) = (running.client("a").await, Host::start(running.address, ("/data", "file")).await);
+        let stateid = opened(&client, "file", BOTH).await;
+        done(&client, at_then("data/file", [write(stateid, 0, "two")])).await;
+        let mut text = String::from("two");
+        let mut append = async |pause| {
+            size_of(&client, "data/file").await;
+            text += "x";
+            lab.files().put("file", &text);
+            sleep(pause).await;
+            Some(text.len() as u64)
+        };
+        let moment = Duration::from_millis(1);
+        let size = append(moment).await;
+        let stateid = opened(&client, "file", BOTH).await;
+        assert_eq!(size_of(&client, "data/file").await, size, "{consistency:?}: an open for writing");
+        for (offset, kind, pause) in [(0, LockType::Write, moment), (1, LockType::Read, A_WHILE)] {
+            let size = append(pause).await;
+            done(&client, at_then("data/file", [lock(stateid, &offset.to_string(), kind, offset, 1)])).await;
+            assert_eq!(size_of(&client, "data/file").await, size, "{consistency:?}: {kind:?}");
+        }
+        let size = append(moment).await;
+        assert_eq!(host.lock(5..6, true).await, nlm::Status::Granted);
+        assert_eq!(size_of(&client, "data/file").await, size, "{consistency:?}: an NFSv3 lock");
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn nfs3_writer_opens_the_current_file_under_read_mostly() {
+    for (read_only, size) in [(RW, 7), (RO, 3)] {
+        let (lab, running) = start(READ_MOSTLY, read_only).await;
+        let (client, root) = version3(&running).await;
+        let file = client.find(&root, "file").await;
+        client.call::<nfs3::Read>(nfs3::ReadArgs { file: file.clone(), offset: 0, count: 9 }).await.unwrap();
+        lab.files().put("file", "one two");
+        sleep(A_WHILE).await;
+        assert_eq!(client.call::<nfs3::GetAttr>(file).await.unwrap().size, size);
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn getattr_of_another_cache_counts_as_an_open() {
+    let (lab, running) = start(DEFAULT, RW).await;
+    let client = running.client("a").await;
+    size_of(&client, "data/file").await;
+    lab.files().put("file", "one two");
+    sleep(A_WHILE).await;
+    assert_eq!(size_of(&client, "data/file").await, Some(3));
+    let replies = done(&client, at_then("data/file", [getattr(&[Attr::Size, KNOWS_REMOVED])])).await;
+    assert_eq!(Attributes::from_fattr(&value!(replies, GetAttr)).unwrap().size, Some(7));
+}
+
+#[apply(in_virtual_time)]
+async fn open_of_a_partly_cached_file_does_not_wait_and_reads_one_version_or_fails() {
+    for is_overwritten in [false, true] {
+        let (lab, running) = start(READ_MOSTLY, RO).await;
+        let (first, second) = (running.client("a").await, running.client("b").await);
+        let stateid = opened(&first, "large", READ).await;
+        done(&first, at_then("data/large", [read(stateid, 0, 4096)])).await;
+        if is_overwritten {
+            lab.files().put("large", vec![2; LARGE + 1]);
+        }
+        let round_trip = Duration::from_millis(300);
+        running.upstreams[0].delay_us.store(round_trip.as_micros() as u64, Relaxed);
+        let began = tokio::time::Instant::now();
+        let stateid = opened(&second, "large", READ).await;
+        let head = value!(done(&second, at_then("data/large", [read(stateid, 0, 1)])).await, Read);
+        assert!(head.data[..] == [1] && began.elapsed() < round_trip);
+        let tail = status(&second, at_then("data/large", [read(stateid, LARGE as u64 - 1, 1)])).await;
+        assert_eq!(tail, if is_overwritten { Status::Stale } else { Status::Ok });
+        let stateid = opened(&second, "large", READ).await;
+        let head = value!(done(&second, at_then("data/large", [read(stateid, 0, 1)])).await, Read);
+        assert_eq!(head.data[..], [1 + u8::from(is_overwritten)], "the next open works");
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn read_mostly_grants_no_delegation_that_would_defeat_the_one_second_rule() {
+    for (read_only, name, is_granted) in [(RO, "file", true), (RO, "large", false), (RW, "file", false)] {
+        let (_lab, running) = start(READ_MOSTLY, read_only).await;
+        let holder = Holder::connect(running.options("a", 0), OnRecall::Return, None).await;
+        for offset in [0, 1 << 20, 2 << 20] {
+            done(&holder.session, at_then(&format!("data/{name}"), [read(Stateid::ANONYMOUS, offset, 1 << 19)])).await;
+        }
+        let granted = matches!(holder.open_close(name, READ).await, OpenDelegation::Read(_));
+        assert_eq!(granted, is_granted, "{name}, read-only: {read_only}");
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn outage_answers_readers_from_stale_entries_and_never_writers() {
+    let (_lab, running) = start(DEFAULT, RW).await;
+    let client = running.client("a").await;
+    let stateid = opened(&client, "file", BOTH).await;
+    let calls = [
+        (at("data/missing"), Status::NoEnt),
+        (at_then("data", [readdir(0, [0; 8], 9000, &[Attr::Size])]), Status::Ok),
+        (at_then("data", [getattr(&[Attr::SpaceAvail])]), Status::Ok),
+        (at_then("data", [getattr(&[Attr::SupportedAttrs])]), Status::Ok),
+        (at_then("data/file", [read(stateid, 0, 9)]), Status::Ok),
+    ];
+    for is_down in [false, true] {
+        running.upstreams[0].down.store(is_down, Relaxed);
+        sleep(Duration::from_secs(20)).await;
+        for (call, expected) in &calls {
+            assert_eq!(status(&client, call.clone()).await, *expected, "{call:?}, down: {is_down}");
+        }
+    }
+    let locking = |who, kind, offset| at_then("data/file", [lock(stateid, who, kind, offset, 1)]);
+    assert_eq!(status(&client, locking("p", LockType::Read, 0)).await, Status::Ok);
+    assert_eq!(status(&client, locking("q", LockType::Write, 1)).await, Status::Delay);
+    assert_eq!(status(&client, at_then("data", [open("r", "file", WRITE, 0)])).await, Status::Delay);
+}
+
+#[apply(in_virtual_time)]
+async fn nfs3_write_after_stale_attributes_fails_if_the_source_returns_with_another_version() {
+    for is_changed in [false, true] {
+        let (lab, running) = start(DEFAULT, RW).await;
+        let (client, root) = version3(&running).await;
+        let file = client.find(&root, "file").await;
+        let size = async || client.call::<nfs3::GetAttr>(file.clone()).await.unwrap().size;
+        let append = async |offset| {
+            let (data, stable) = (Opaque::new("!").unwrap(), nfs3::StableHow::FileSync);
+            let written =
+                client.call::<nfs3::Write>(nfs3::WriteArgs { file: file.clone(), offset, count: 1, stable, data });
+            written.await.err().map(|failed| failed.status)
+        };
+        running.upstreams[0].down.store(true, Relaxed);
+        if is_changed {
+            lab.files().put("file", "one two");
+        }
+        sleep(A_WHILE).await;
+        let stale = size().await;
+        running.upstreams[0].down.store(false, Relaxed);
+        assert_eq!(append(stale).await, is_changed.then_some(nfs3::Status::Stale));
+        assert_eq!(append(size().await).await, None, "after a new open");
+        assert_eq!(lab.files().get("file"), if is_changed { "one two!" } else { "one!!" });
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn nfs3_reply_has_pre_operation_attributes_only_if_nothing_else_changed_the_directory() {
+    let (lab, running) = start(DEFAULT, RW).await;
+    let (client, root) = version3(&running).await;
+    let known = client.call::<nfs3::GetAttr>(root.clone()).await.unwrap();
+    let created = client.create(&root, "new").await.directory;
+    assert_eq!(created.before.map(|before| before.changed), Some(known.changed));
+    lab.files().put("other", "");
+    assert_eq!(client.call::<nfs3::Remove>(dir_op(&root, "new")).await.unwrap().before, None);
+    running.upstreams[0].is_not_atomic.store(true, Relaxed);
+    assert_eq!(client.create(&root, "new").await.directory.before, None);
+}

@@ -1,0 +1,91 @@
+//! What the server needs of a cache beyond [`Volume`]. Unstable: this module is not covered by the
+//! compatibility promise.
+
+use std::{fmt, sync::Arc, time::Instant};
+
+use async_trait::async_trait;
+
+use crate::{
+    Credentials, FileAttributes, SourceError,
+    volume::{EntrySink, ListLimits, Object, Volume},
+};
+
+type Result<T> = std::result::Result<T, SourceError>;
+
+/// A cache adds less than this to the change attribute of a tentative version, if that is a timestamp. It is half of the
+/// shortest clock tick, so that the values of different ticks never collide.
+pub const CHANGE_OFFSETS: u64 = 500_000;
+
+/// What an export allows a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Client {
+    Reader,
+    /// It may build a mutation on any answer.
+    Writer,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LockKind {
+    Shared,
+    Exclusive,
+}
+
+/// A volume whose answers may be older than its source.
+#[async_trait]
+pub trait CachingVolume: Send + Sync {
+    /// The same cache, with the freshness that this kind of client needs.
+    fn view(&self, client: Client) -> Arc<dyn Volume>;
+
+    fn is_source_down(&self) -> bool;
+
+    /// Revalidates a file before a lock is granted.
+    async fn revalidate_to_lock(&self, user: &Credentials, file: &Arc<dyn Object>, kind: LockKind) -> Result<()>;
+
+    /// Revalidates a file for a call that `began` then, and may open it without an OPEN.
+    async fn open_statelessly(
+        &self,
+        user: &Credentials,
+        file: &Arc<dyn Object>,
+        began: Instant,
+    ) -> Result<StatelessOpen>;
+
+    /// Starts to confirm an OPEN that `began` then, if it was answered on that condition.
+    fn confirm_open(&self, user: &Credentials, file: &Arc<dyn Object>, began: Instant)
+    -> Option<Arc<dyn Confirmation>>;
+
+    /// Whether the policy lets this user's client use an object without calls.
+    fn may_delegate(&self, user: &Credentials, object: &dyn Object, is_write: bool) -> bool;
+
+    /// As [`Volume::read_directory`] with objects, for another cache, which validates opens with their attributes.
+    async fn list_for_cache(
+        &self,
+        user: &Credentials,
+        dir: &Arc<dyn Object>,
+        page: (u64, ListLimits),
+        sink: EntrySink<'_>,
+    ) -> Result<bool>;
+}
+
+/// How [`CachingVolume::open_statelessly`] has answered.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StatelessOpen {
+    /// As the policy requires.
+    Validated,
+    /// With stale attributes, against which no write needs to be checked.
+    Stale,
+    /// With these stale attributes, on which the caller may build a write.
+    StaleForWriter(Box<FileAttributes>),
+}
+
+/// The revalidation in the background of an OPEN that was answered from recent attributes.
+#[async_trait]
+pub trait Confirmation: fmt::Debug + Send + Sync {
+    /// Whether data that has just been read may be returned without waiting for [`Confirmation::is_refuted`].
+    fn admits_data(&self) -> bool;
+
+    /// Waits for the source. `true`: it had other data than the OPEN described, and the caller fails a read.
+    async fn is_refuted(&self) -> bool;
+
+    /// Whether the client has received data that the source may not have, and no error since.
+    fn may_mix(&self) -> bool;
+}
