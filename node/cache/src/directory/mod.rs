@@ -71,6 +71,8 @@ pub(crate) enum Reader {
     Client,
     /// Another cache, which validates opens with them.
     Cache,
+    /// It fetches what lasts for an attribute timeout, and leaves the one-second rule until shortly before the use.
+    Prefetcher,
 }
 
 /// What a READDIR asks for.
@@ -181,10 +183,10 @@ impl DirectoryCache {
         let mut waits =
             if is_shareable && self.context.policy().consistency != Consistency::Strict { WAITS_MAX } else { 0 };
         loop {
-            let mut cached =
-                if is_shareable { self.part_now(dir, cookie, likely.min(max - taken).max(1), began) } else { None };
+            let limit = likely.min(max - taken).max(1);
+            let mut cached = if is_shareable { self.part_now(dir, cookie, limit, (self.stat(), began)) } else { None };
             let invalid = match (&cached, reader) {
-                (Some((resolved, _)), Some(reader)) => self.invalid_entries(resolved, reader),
+                (Some((resolved, _)), Some(reader)) => self.invalid_entries(resolved, reader, began),
                 _ => InvalidEntries::default(),
             };
             // Fetching the page again is cheaper than revalidating many entries, unless it is listed repeatedly.
@@ -395,13 +397,13 @@ impl DirectoryCache {
         (!has_vanished).then_some(fresh)
     }
 
-    /// The entries of a page that need revalidation.
-    fn invalid_entries(&self, resolved: &ResolvedPage, reader: Reader) -> InvalidEntries {
+    /// The entries of a page that need revalidation for a call at `now`.
+    fn invalid_entries(&self, resolved: &ResolvedPage, reader: Reader, now: Instant) -> InvalidEntries {
         let mut invalid = InvalidEntries::default();
 
         // The stamp is taken before any entry is checked, so that the next call detects a concurrent change.
         let stamp = self.validation_stamp().filter(|_| reader == Reader::Client);
-        let (now, policy) = (Instant::now(), self.context.policy());
+        let policy = self.context.policy();
         if stamp.is_some_and(|stamp| resolved.page.is_validated(&resolved.indices(), stamp, now)) {
             return invalid;
         }
@@ -429,6 +431,7 @@ impl DirectoryCache {
             (Reader::Cache, FileKind::Regular) => {
                 self.data.stateless_open(file, state, self.context.rank(self.client) == Client::Writer)
             }
+            (Reader::Prefetcher, _) => Operation::Read,
             _ => self.stat(),
         }
     }
@@ -453,14 +456,20 @@ impl DirectoryCache {
     /// A cached page and the directory's version ID, if the directory is valid and the page's objects are cached.
     /// Their attributes may need revalidation.
     pub(crate) fn page_now(&self, dir: &CachedFile, cookie: u64) -> Option<(ResolvedPage, u64)> {
-        self.part_now(dir, cookie, usize::MAX, Instant::now())
+        self.part_now(dir, cookie, usize::MAX, (Operation::Read, Instant::now()))
     }
 
-    /// As [`DirectoryCache::page_now`], for the first `limit` entries and a call that began at `now`.
-    fn part_now(&self, dir: &CachedFile, cookie: u64, limit: usize, now: Instant) -> Option<(ResolvedPage, u64)> {
+    /// As [`DirectoryCache::page_now`], for the first `limit` entries and an operation that began at `now`.
+    fn part_now(
+        &self,
+        dir: &CachedFile,
+        cookie: u64,
+        limit: usize,
+        (operation, now): (Operation, Instant),
+    ) -> Option<(ResolvedPage, u64)> {
         let version_id = {
             let state = dir.state();
-            if state.changing > 0 || !self.attributes.verdict(dir, &state, self.stat(), now).is_hit() {
+            if state.changing > 0 || !self.attributes.verdict(dir, &state, operation, now).is_hit() {
                 return None;
             }
             state.version_id()

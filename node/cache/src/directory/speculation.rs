@@ -1,6 +1,6 @@
 //! Listings that no client has requested yet, and negative lookups from complete listings.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Instant};
 
 use bytes::Bytes;
 use forebay_vfs::{
@@ -13,6 +13,7 @@ use crate::{
     LookupCache,
     dir_page::CachedDirPage,
     file::{CachedFile, FileState, Needs, digest},
+    key::Key,
     resolved::ResolvedPage,
     single_flight::Flight,
 };
@@ -52,9 +53,18 @@ impl DirectoryCache {
         self.pages.peek(&(dir.key(), version_id, 0)).map(|part| part.page)
     }
 
-    /// Whether a READDIR of the first page, with attributes, would be a hit.
+    /// Whether the first page and the attributes of its entries are within their timeouts.
     pub(crate) fn has_listing(&self, dir: &CachedFile) -> bool {
-        self.page_now(dir, 0).is_some_and(|(page, _)| self.invalid_entries(&page, Reader::Client).targets.is_empty())
+        self.page_now(dir, 0)
+            .is_some_and(|(page, _)| self.invalid_entries(&page, Reader::Prefetcher, Instant::now()).targets.is_empty())
+    }
+
+    /// The subdirectories in the first page whose attributes a READDIR `at` that time would have to revalidate.
+    pub(crate) fn aged_subdirectories(&self, dir: &CachedFile, at: Instant) -> Vec<Key> {
+        let is_aged = |file: Arc<CachedFile>| !self.attributes.verdict(&file, &file.state(), self.stat(), at).is_hit();
+        let page = self.first_page(dir);
+        let keys = page.iter().flat_map(|page| &page.subdirectories).copied();
+        keys.filter(|key| self.attributes.table.peek((*key).into()).is_some_and(is_aged)).collect()
     }
 
     pub(crate) fn listing_in_flight(&self, dir: &CachedFile) -> Option<Flight<()>> {
@@ -84,7 +94,7 @@ impl DirectoryCache {
         let cached = cached.filter(|_| !needs_own);
         let invalid_entries = |page: &ResolvedPage| {
             if needs.has(Needs::LISTING) {
-                self.invalid_entries(page, Reader::Client)
+                self.invalid_entries(page, Reader::Prefetcher, Instant::now())
             } else {
                 InvalidEntries::default()
             }

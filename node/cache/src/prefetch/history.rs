@@ -143,8 +143,11 @@ impl History {
             wants.extend((entry.parent != Key::NONE).then_some(parent));
             wants.push((entry.key, entry.needs));
         }
-        // The attributes for a distant open would expire before it.
-        let early = |needs: Needs| if needs.has(Needs::FRESH) { needs & Needs::DATA } else { needs };
+        // The attributes for a distant open would expire before it. A listing outlasts them.
+        let early = |needs: Needs| match needs.has(Needs::FRESH) {
+            true if !needs.has(Needs::LISTING | Needs::ALL_NAMES) => needs & Needs::DATA,
+            _ => needs - Needs::FRESH,
+        };
         wants.extend(self.entries(general).map(|entry| (entry.key, early(entry.needs))));
         Some(Prediction { user, wants })
     }

@@ -59,8 +59,7 @@ impl Prefetcher {
         needs: Needs,
         mut operation: Pin<&mut impl Future<Output = T>>,
     ) -> T {
-        let mut missing =
-            if file.marks.is_fetching() { self.missing_needs(user, file, needs, Duration::ZERO) } else { Needs::NONE };
+        let mut missing = if file.marks.is_fetching() { self.lacks(user, file, needs) } else { Needs::NONE };
         let joins = !missing.is_empty();
         if !joins {
             // An operation that completes at once was a hit, which spares the hit path a second validity check.
@@ -68,7 +67,7 @@ impl Prefetcher {
                 self.on_hit(Some(user), file, needs);
                 return result;
             }
-            missing = self.missing_needs(user, file, needs, Duration::ZERO);
+            missing = self.lacks(user, file, needs);
         }
         let began = Instant::now();
         // The data cache measures the waits of READs for data.
@@ -96,7 +95,7 @@ impl Prefetcher {
         object: fn(&T) -> &Arc<CachedFile>,
     ) -> Result<T, SourceError> {
         let (began, parent) = (Instant::now(), Some(&**dir));
-        let dir_missing = self.missing_needs(user, dir, Needs::METADATA, Duration::ZERO);
+        let dir_missing = self.lacks(user, dir, Needs::METADATA);
         let mut cause = self.cause(dir, dir_missing);
         self.on_demand(user, dir, None, SEARCH, dir_missing);
         if !dir_missing.is_empty() {
@@ -115,7 +114,7 @@ impl Prefetcher {
         }
         match &cached {
             CachedName::Positive(file) if !needs.is_empty() => {
-                let missing = self.missing_needs(user, file, needs, Duration::ZERO);
+                let missing = self.lacks(user, file, needs);
                 cause = self.cause(file, missing).or(cause);
                 self.on_demand(user, file, parent, needs, missing | dir_missing & Needs::FRESH);
                 if !missing.is_empty() {
@@ -143,6 +142,11 @@ impl Prefetcher {
             self.context.waits.record(cause, began);
         }
         found
+    }
+
+    /// Which of an operation's needs the cache does not satisfy.
+    fn lacks(&self, user: &Credentials, file: &CachedFile, needs: Needs) -> Needs {
+        self.missing_needs(user, file, self.demanded(file, needs), Duration::ZERO)
     }
 
     fn on_demand(

@@ -62,9 +62,10 @@ struct Revalidation {
 }
 
 impl Revalidation {
-    /// Whether it serves a close-to-open OPEN, which must pay for it.
+    /// Whether it serves only the one-second rule, whose uses must pay for it.
     fn is_for_open(&self, mechanism: Mechanism) -> bool {
-        self.missing.has(Needs::FRESH) && mechanism != Mechanism::Refresh
+        let is_lasting = self.file.kind() == FileKind::Directory && self.missing.has(Needs::METADATA);
+        self.missing.has(Needs::FRESH) && !is_lasting && mechanism != Mechanism::Refresh
     }
 }
 
@@ -102,6 +103,9 @@ impl Prefetcher {
             check(Needs::ALL_NAMES, &|| state.has_all_names(who));
             drop(state);
             check(Needs::LISTING, &|| self.directories.has_listing(file));
+            check(Needs::FRESH, &|| {
+                !needs.has(Needs::LISTING) || self.directories.aged_subdirectories(file, at).is_empty()
+            });
         }
         missing
     }
@@ -114,7 +118,7 @@ impl Prefetcher {
         let policy = self.context.policy();
         let margin = match mechanism {
             // Nothing keeps a directory within the one-second rule while no client uses it.
-            Mechanism::Refresh if self.effective(file, Needs::ATTRIBUTES).has(Needs::FRESH) => return Needs::NONE,
+            Mechanism::Refresh if self.demanded(file, Needs::ATTRIBUTES).has(Needs::FRESH) => return Needs::NONE,
             Mechanism::Refresh => 2 * policy.max_timeout(file.kind()) / REFRESH_SHARE,
             _ => policy.prefetch_margin(file.kind()),
         };
@@ -140,7 +144,7 @@ impl Prefetcher {
         }
         let (mut merged, mut metadata, mut small) = (HashMap::<Key, Needs>::new(), Vec::new(), Vec::new());
         let (mut large, mut listings) = (Vec::new(), Vec::new());
-        for (key, needs) in wants {
+        for (key, needs) in wants.into_iter().flat_map(|want| self.with_subdirectories(want)) {
             let earlier = merged.entry(key).or_default();
             let needs = needs - std::mem::replace(earlier, *earlier | needs);
             let Some(file) = self.attributes.table.peek(key.into()).filter(|_| !needs.is_empty()) else { continue };
@@ -171,6 +175,18 @@ impl Prefetcher {
             let Some(permit) = self.admit(wants.len()).await else { return };
             self.send(&user, mechanism, wants, permit);
         }
+    }
+
+    /// Splits the need for a fresh listing into the needs of the directory, of its page and of its subdirectories.
+    fn with_subdirectories(&self, (key, needs): (Key, Needs)) -> Vec<(Key, Needs)> {
+        let is_fresh_listing = needs.has(Needs::LISTING) && needs.has(Needs::FRESH);
+        let Some(dir) = is_fresh_listing.then(|| self.attributes.table.peek(key.into())).flatten() else {
+            return vec![(key, needs)];
+        };
+        let at = Instant::now() + self.context.policy().prefetch_margin(FileKind::Directory);
+        let aged = self.directories.aged_subdirectories(&dir, at).into_iter();
+        let own = [(key, needs & Needs::OPEN), (key, needs - Needs::OPEN)];
+        own.into_iter().chain(aged.map(|key| (key, Needs::FRESH))).collect()
     }
 
     /// Requests attributes and permissions in batches.

@@ -158,19 +158,20 @@ impl Prefetcher {
         if self.context.policy().caches_attributes() { needs } else { needs & Needs::DATA }
     }
 
-    /// `needs`, with [`Needs::FRESH`] exactly if they have the one-second rule for this object and client.
+    /// `needs`, without [`Needs::FRESH`] if the attribute timeout suffices for this object and client.
     fn effective(&self, file: &CachedFile, needs: Needs) -> Needs {
-        let is_recent = match file.kind() {
-            FileKind::Directory => {
-                needs.has(Needs::ATTRIBUTES | Needs::FRESH) && self.directories.need() == Freshness::Recent
-            }
+        let has_timeout = match file.kind() {
+            FileKind::Directory => self.directories.need() == Freshness::Timeout,
             // Under `read-mostly` a small file needs fresh attributes only while its data is missing.
-            _ if needs.has(Needs::DATA) && self.context.policy().consistency == Consistency::Scratch => {
-                needs.has(Needs::FRESH) && !file.is_small()
-            }
-            _ => needs.has(Needs::FRESH),
+            _ => needs.has(Needs::DATA) && self.context.policy().consistency == Consistency::Scratch && file.is_small(),
         };
-        if is_recent { needs | Needs::FRESH } else { needs - Needs::FRESH }
+        if has_timeout { needs - Needs::FRESH } else { needs }
+    }
+
+    /// The needs of a client's operation. Any use of a directory may have the one-second rule.
+    fn demanded(&self, file: &CachedFile, needs: Needs) -> Needs {
+        let is_directory = file.kind() == FileKind::Directory && needs.has(Needs::ATTRIBUTES);
+        self.effective(file, if is_directory { needs | Needs::FRESH } else { needs })
     }
 
     #[inline(never)]
@@ -198,7 +199,7 @@ impl Prefetcher {
             ledger.record_miss();
         }
         let prefetched_by = ledger.record_use(Item::used_by(key, event.needs));
-        let mut needs = self.satisfiable(self.effective(file, event.needs));
+        let mut needs = self.satisfiable(self.demanded(file, event.needs));
         if needs.has(Needs::FRESH) {
             ledger.record_open();
         }
@@ -332,7 +333,7 @@ impl Prefetcher {
         }
         let (this, user) = (self.clone(), user.clone());
         tokio::spawn(async move {
-            let permissions = due.iter().map(|key| (*key, Needs::METADATA)).collect();
+            let permissions = due.iter().map(|key| (*key, Needs::METADATA | Needs::FRESH)).collect();
             this.clone().dispatch(user.clone(), Mechanism::Tree, permissions).await;
             let step = async |key: Key| {
                 let mut page = None;
