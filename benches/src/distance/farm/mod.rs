@@ -120,7 +120,7 @@ pub fn run(options: &Options) -> Result<()> {
 fn measure(lab: &Lab, recordings: &[Recording], scenario: Scenario, options: &Options) -> Result<Vec<Sample>> {
     let Scenario { route, start, users, clients } = scenario;
     let export: Vec<_> = [route.export_options()].into_iter().chain(options.export_options.as_deref()).collect();
-    let (source, options) = (lab.link.address, &export.join(","));
+    let (source, options) = (lab.link.address, &*export.join(",").leak());
     let nodes = match route {
         Route::Direct => Vec::new(),
         _ if route.is_cluster() => {
