@@ -12,7 +12,6 @@ use futures_util::{StreamExt as _, stream};
 
 use crate::{
     cluster_state::locks::{StateRequest, has_host_lock},
-    files::ExportObject,
     ops::open_pin,
     server::Server,
     state::{
@@ -149,18 +148,17 @@ impl Server {
         if self.is_draining() {
             return false;
         }
-        let is_down = |node: &ExportObject| node.volume().internal().is_some_and(|cache| cache.is_source_down());
         let accept = async |HeldFile { fsid, handle, user, holders }| {
             let node = match self.namespace.file_of_client(fsid, &handle, &user).await {
                 Ok(node) => node,
                 Err(status) => return status != Status::Delay,
             };
-            if is_down(&node) {
+            if node.is_source_down() {
                 return false;
             }
             self.holds.add(node.key(), Some(Origin { node: node.clone(), user: user.clone() }), holders);
             open_pin::pin_file(&Arc::downgrade(self), &node, &user).await;
-            !is_down(&node)
+            !node.is_source_down()
         };
         let accepting: Vec<_> = files.into_iter().map(accept).collect();
         let results: Vec<_> = stream::iter(accepting).buffer_unordered(CONCURRENCY).collect().await;

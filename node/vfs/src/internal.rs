@@ -7,6 +7,7 @@ use async_trait::async_trait;
 
 use crate::{
     Credentials, FileAttributes, SourceError,
+    remote::OpenPin,
     volume::{EntrySink, ListLimits, Object, Volume},
 };
 
@@ -38,8 +39,13 @@ pub trait CachingVolume: Send + Sync {
 
     fn is_source_down(&self) -> bool;
 
-    /// Revalidates a file before a lock is granted.
-    async fn revalidate_to_lock(&self, user: &Credentials, file: &Arc<dyn Object>, kind: LockKind) -> Result<()>;
+    /// Revalidates a file for a lock. If the source has removed the file, the pin keeps it lockable.
+    async fn revalidate_to_lock(
+        &self,
+        user: &Credentials,
+        file: &Arc<dyn Object>,
+        kind: LockKind,
+    ) -> Result<Option<Box<dyn OpenPin>>>;
 
     /// Revalidates a file for a call that `began` then, and may open it without an OPEN.
     async fn open_statelessly(

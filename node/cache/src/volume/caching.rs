@@ -4,9 +4,9 @@ use std::{pin::pin, sync::Arc, time::Instant};
 
 use async_trait::async_trait;
 use forebay_vfs::{
-    Credentials, FileKind,
+    Credentials, FileKind, SourceError,
     internal::{CachingVolume, Client, Confirmation, LockKind, StatelessOpen},
-    remote::Health,
+    remote::{Health, OpenPin},
     volume::{EntrySink, ListLimits, Object, Volume, downcast, downcast_arc},
 };
 
@@ -14,7 +14,7 @@ use super::{CachedVolume, Result};
 use crate::{
     CachedFile, Consistency,
     directory::{ListRequest, Reader},
-    file::{Freshness, Needs},
+    file::{Freshness, Needs, Retained},
     freshness::Operation,
     policy::SMALL_FILE_MAX,
 };
@@ -29,10 +29,18 @@ impl CachingVolume for CachedVolume {
         self.0.remote().health() == Health::Down
     }
 
-    async fn revalidate_to_lock(&self, user: &Credentials, file: &Arc<dyn Object>, kind: LockKind) -> Result<()> {
+    async fn revalidate_to_lock(
+        &self,
+        user: &Credentials,
+        file: &Arc<dyn Object>,
+        kind: LockKind,
+    ) -> Result<Option<Box<dyn OpenPin>>> {
         let file = downcast_arc(file)?;
         let operation = if kind == LockKind::Exclusive { Operation::Write } else { Operation::SharedLock };
-        self.on(user, &file, self.0.attributes.revalidate(user, &file, operation, Instant::now())).await.map(drop)
+        match self.on(user, &file, self.0.attributes.revalidate(user, &file, operation, Instant::now())).await {
+            Err(SourceError::Stale) => Ok(Some(Box::new(Retained::new(file)))),
+            validated => validated.map(|_| None),
+        }
     }
 
     async fn open_statelessly(

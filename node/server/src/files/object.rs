@@ -14,7 +14,7 @@ use forebay_proto::{
 use forebay_vfs::{
     AccessMask, Advice, Credentials, DirectoryEntry, EntryObject, FileAttributes, FileKind, NewObject, SeekWhat,
     SetAttributes, SourceError, SpaceAttributes, UNKNOWN_ID, XattrSet,
-    internal::{LockKind, StatelessOpen},
+    internal::StatelessOpen,
     remote::{DirectoryChange, OpenPin},
     volume::{EntrySink, FileAt, ListLimits, MaxAge, NameIn, Object, PinnedFile, Volume, WriteDone},
 };
@@ -258,11 +258,8 @@ impl ExportObject {
         }
     }
 
-    /// Revalidates the file before a lock is granted. The client revalidates its own cache after the grant.
-    pub(crate) async fn revalidate_to_lock(&self, caller: &Caller, is_exclusive: bool) -> Result<(), Status> {
-        let Some(cache) = self.volume().internal() else { return Ok(()) };
-        let kind = if is_exclusive { LockKind::Exclusive } else { LockKind::Shared };
-        Ok(cache.revalidate_to_lock(&self.credentials(caller), &self.file, kind).await?)
+    pub(crate) fn is_source_down(&self) -> bool {
+        self.volume().internal().is_some_and(|cache| cache.is_source_down())
     }
 
     /// Whether the policy lets this user's client use the object without calls.

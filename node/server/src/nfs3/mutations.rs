@@ -55,7 +55,8 @@ fn begin_write(cx: &Context<'_>, handle: &FileHandle) -> Option<Opener> {
 async fn check_version(cx: &Context<'_>, opener: Option<Opener>) -> Result<(), Status> {
     let (Some(opener), Ok(node)) = (opener, cx.file()) else { return Ok(()) };
     let at_source = node.volume().attributes_at_source(&cx.credentials(node), &node.file).await?;
-    if cx.server.stale_opens.admits_write(opener, (&at_source).into()) { Ok(()) } else { Err(Status::Stale) }
+    let is_admitted = cx.server.stale_opens.admits_write(opener, (&at_source).into(), Instant::now());
+    if is_admitted { Ok(()) } else { Err(Status::Stale) }
 }
 
 /// Ensures that attributes in the reply were requested after the mutation.

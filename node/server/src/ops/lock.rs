@@ -7,7 +7,7 @@ use forebay_proto::nfs4::{
     ops::lock::{LockArgs, LockDenied, LockReply, Locker},
 };
 
-use super::{Context, EXPIRY_TRIES, break_delegation, lock_notify, regular};
+use super::{Context, EXPIRY_TRIES, break_delegation, lock_notify, lock_revalidation, regular};
 use crate::{
     cluster_state::locks::{Refusal, SharedLocks, stored_conflict},
     files::ExportObject,
@@ -47,19 +47,23 @@ fn register_waiter(cx: &Context<'_>, args: &LockArgs) -> Result<(), Status> {
     if !session.back.is_up() {
         return Ok(());
     }
-    let (node, client) = (cx.file()?, cx.client()?.id);
-    let key = node.key();
-    let owner = match &args.locker {
+    let node = cx.file()?;
+    let (key, owner) = (node.key(), owner_of(cx, args, node.key())?);
+    let handle = cx.server.namespace.file_handle(node.fsid, &node.file.handle())?;
+    let (range, write) = (Range::from_wire(args.offset, args.length)?, args.kind.is_write());
+    lock_notify::register(cx.server, Waiter { session, handle, key, owner, range, write });
+    Ok(())
+}
+
+fn owner_of(cx: &Context<'_>, args: &LockArgs, key: StateKey) -> Result<LockOwner, Status> {
+    let client = cx.client()?.id;
+    Ok(match &args.locker {
         Locker::New(new) => LockOwner { client, owner: new.lock_owner.owner.as_bytes().clone() },
         Locker::Existing(existing) => {
             let stateid = cx.real_stateid(&existing.lock_stateid)?;
             (*cx.server.files.of(key).lock_owner(key, client, &stateid, None)?).clone()
         }
-    };
-    let handle = cx.server.namespace.file_handle(node.fsid, &node.file.handle())?;
-    let (range, write) = (Range::from_wire(args.offset, args.length)?, args.kind.is_write());
-    lock_notify::register(cx.server, Waiter { session, handle, key, owner, range, write });
-    Ok(())
+    })
 }
 
 /// Why a lock is not granted.
@@ -98,9 +102,17 @@ async fn lock(cx: &mut Context<'_>, args: &LockArgs) -> Result<Stateid, Refused>
     if !args.reclaim && cx.server.awaits_hosts() {
         return Err(Status::Grace.into());
     }
-    if !args.reclaim {
-        node.revalidate_to_lock(cx.caller, args.kind.is_write()).await?;
+    let acquisition = std::pin::pin!(acquire(cx, args, key, range));
+    if args.reclaim {
+        return acquisition.await;
     }
+    let (owner, write) = (owner_of(cx, args, key)?, args.kind.is_write());
+    let requested = Requested { key, identity: node.identity(), owner: &owner, range, write };
+    let is_contended = lock_revalidation::is_contended(cx.server, requested);
+    lock_revalidation::around(cx, node, (write, is_contended), acquisition, |_| true).await
+}
+
+async fn acquire(cx: &Context<'_>, args: &LockArgs, key: StateKey, range: Range) -> Result<Stateid, Refused> {
     let shared = lock_in_cluster(cx, args, key, range).await?;
     let owner = shared.as_ref().map(|(_, owner)| owner.clone());
     let locked = lock_locally(cx, args, key, range, owner.as_deref()).await;

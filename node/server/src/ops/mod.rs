@@ -27,6 +27,7 @@ pub mod layouts;
 pub mod link;
 pub mod lock;
 mod lock_notify;
+pub(crate) mod lock_revalidation;
 pub mod lockt;
 pub mod locku;
 pub mod lookup;

@@ -19,20 +19,22 @@ const OPENS_MAX: usize = 256 << 10;
 
 /// A write that has not been retried for this long has failed.
 const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(120);
+/// The writes that were queued behind a refused one arrive within this time. Linux retries a delayed call after 5 s.
+const REFUSAL_PERIOD: Duration = Duration::from_secs(10);
 
 /// A client's address and a file.
 pub(crate) type Opener = (IpAddr, StateKey);
 
+/// What shows that a file has other data. A rename, link or chmod changes neither.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Version {
     size: u64,
     modified: Time,
-    changed: Time,
 }
 
 impl From<&FileAttributes> for Version {
     fn from(attributes: &FileAttributes) -> Self {
-        Self { size: attributes.size, modified: attributes.modified, changed: attributes.changed }
+        Self { size: attributes.size, modified: attributes.modified }
     }
 }
 
@@ -41,6 +43,10 @@ struct StaleOpen {
     given: Version,
     /// When a write began that has not been checked yet.
     written_at: Option<Instant>,
+    /// When the first write was refused.
+    refused_at: Option<Instant>,
+    /// The client has received current attributes since then.
+    is_refreshed: bool,
 }
 
 impl StaleOpen {
@@ -82,34 +88,43 @@ impl StaleOpens {
 
         if self.get(|| Some(opener)).is_none_or(|(_, open)| !open.is_written(now)) {
             self.confirmed.remove_if(&opener.1, |version| *version == given);
-            self.opens.insert(opener, StaleOpen { given, written_at: None });
+            self.opens.insert(opener, StaleOpen { given, written_at: None, refused_at: None, is_refreshed: false });
         }
     }
 
     /// Records that a client has received current attributes.
     pub(crate) fn refresh(&self, opener: impl FnOnce() -> Opener, now: Instant) {
-        if let Some((opener, _)) = self.get(|| Some(opener())).filter(|(_, open)| !open.is_written(now)) {
-            self.forget(opener);
+        match self.get(|| Some(opener())) {
+            Some((opener, open)) if open.refused_at.is_some() => {
+                self.opens.insert(opener, StaleOpen { is_refreshed: true, ..open })
+            }
+            Some((opener, open)) if !open.is_written(now) => self.forget(opener),
+            _ => {}
         }
     }
 
     /// Records a write. Returns its opener if it needs [`StaleOpens::admits_write`].
     pub(crate) fn begin_write(&self, opener: impl FnOnce() -> Option<Opener>, now: Instant) -> Option<Opener> {
         let (opener, open) = self.get(opener)?;
+        if open.is_refreshed && open.refused_at.is_some_and(|at| now >= at + REFUSAL_PERIOD) {
+            self.forget(opener);
+            return None;
+        }
         self.opens.insert(opener, StaleOpen { written_at: Some(now), ..open });
         Some(opener)
     }
 
     /// Whether the source has returned with the version that the client was given. If not, its writes fail until it has
-    /// received current attributes.
-    pub(crate) fn admits_write(&self, opener: Opener, at_source: Version) -> bool {
+    /// received current attributes, and at least for [`REFUSAL_PERIOD`].
+    pub(crate) fn admits_write(&self, opener: Opener, at_source: Version, now: Instant) -> bool {
         let Some((_, open)) = self.get(|| Some(opener)) else { return true };
         let is_same = open.given == at_source;
         if is_same {
             self.confirmed.insert(opener.1, open.given);
             self.forget(opener);
         } else {
-            self.opens.insert(opener, StaleOpen { written_at: None, ..open });
+            self.opens
+                .insert(opener, StaleOpen { written_at: None, refused_at: open.refused_at.or(Some(now)), ..open });
         }
         is_same
     }
@@ -123,11 +138,7 @@ impl StaleOpens {
 mod tests {
     use super::*;
 
-    const GIVEN: Version = Version {
-        size: 1,
-        modified: Time { seconds: 1, nanoseconds: 0 },
-        changed: Time { seconds: 1, nanoseconds: 0 },
-    };
+    const GIVEN: Version = Version { size: 1, modified: Time { seconds: 1, nanoseconds: 0 } };
     const LATER: Version = Version { size: 2, ..GIVEN };
 
     fn opener(host: u8) -> Opener {
@@ -139,9 +150,9 @@ mod tests {
         let (opens, now) = (StaleOpens::default(), Instant::now());
         opens.insert(opener(1), GIVEN, now);
         opens.insert(opener(2), GIVEN, now);
-        assert!(opens.admits_write(opener(1), GIVEN) && opens.admits_write(opener(2), LATER));
+        assert!(opens.admits_write(opener(1), GIVEN, now) && opens.admits_write(opener(2), LATER, now));
         opens.insert(opener(2), GIVEN, now);
-        assert!(!opens.admits_write(opener(2), LATER), "another outage");
+        assert!(!opens.admits_write(opener(2), LATER, now), "another outage");
     }
 
     #[test]
@@ -151,7 +162,7 @@ mod tests {
             opens.insert(opener(1), GIVEN, now);
             opens.begin_write(|| Some(opener(1)), now);
             opens.refresh(|| opener(1), now + pause);
-            assert_eq!(opens.admits_write(opener(1), LATER), is_admitted);
+            assert_eq!(opens.admits_write(opener(1), LATER, now), is_admitted);
         }
     }
 }

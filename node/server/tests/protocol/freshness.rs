@@ -192,6 +192,7 @@ async fn outage_answers_readers_from_stale_entries_and_never_writers() {
     }
     let locking = |who, kind, offset| at_then("data/file", [lock(stateid, who, kind, offset, 1)]);
     assert_eq!(status(&client, locking("p", LockType::Read, 0)).await, Status::Ok);
+    assert_eq!(status(&client, locking("q", LockType::Write, 0)).await, Status::Denied, "needs no source");
     assert_eq!(status(&client, locking("q", LockType::Write, 1)).await, Status::Delay);
     assert_eq!(status(&client, at_then("data", [open("r", "file", WRITE, 0)])).await, Status::Delay);
 }
@@ -217,6 +218,11 @@ async fn nfs3_write_after_stale_attributes_fails_if_the_source_returns_with_anot
         let stale = size().await;
         running.upstreams[0].down.store(false, Relaxed);
         assert_eq!(append(stale).await, is_changed.then_some(nfs3::Status::Stale));
+        if is_changed {
+            size().await;
+            assert_eq!(append(stale + 1).await, Some(nfs3::Status::Stale), "a write that was queued behind it");
+            sleep(Duration::from_secs(10)).await;
+        }
         assert_eq!(append(size().await).await, None, "after a new open");
         assert_eq!(lab.files().get("file"), if is_changed { "one two!" } else { "one!!" });
     }
@@ -233,4 +239,20 @@ async fn nfs3_reply_has_pre_operation_attributes_only_if_nothing_else_changed_th
     assert_eq!(client.call::<nfs3::Remove>(dir_op(&root, "new")).await.unwrap().before, None);
     running.upstreams[0].is_not_atomic.store(true, Relaxed);
     assert_eq!(client.create(&root, "new").await.directory.before, None);
+}
+
+#[apply(in_virtual_time)]
+async fn open_file_can_be_locked_after_the_source_has_removed_it() {
+    let (lab, running) = start(DEFAULT, RW).await;
+    let client = running.client("a").await;
+    let file = value!(done(&client, at_then("data/file", [getfh()])).await, GetFh).handle;
+    let stateid = opened(&client, "file", BOTH).await;
+    lab.files().remove("file");
+    for (owner, offset) in [("p", 0), ("q", 1)] {
+        sleep(Duration::from_millis(1)).await;
+        assert_eq!(
+            status(&client, vec![putfh(&file), lock(stateid, owner, LockType::Write, offset, 1)]).await,
+            Status::Ok
+        );
+    }
 }

@@ -19,7 +19,7 @@ use crate::{
     cluster_state::locks::stored_conflict,
     files::{Delegations, ExportObject},
     nfs3::{RETRY_DELAY, RETRY_TIMEOUT, object},
-    ops::{self, Context, admission, break_delegation, open_pin, write_delegation},
+    ops::{self, Context, admission, break_delegation, lock_revalidation, open_pin, write_delegation},
     server::Server,
     state::{
         files::{Need, Requested},
@@ -143,12 +143,18 @@ impl Request {
         cx: &Context<'_>,
         change: impl Fn(bool) -> HostChange,
     ) -> Result<Option<Applied>, Failure> {
+        let application = std::pin::pin!(self.apply(cx, change));
         // A reclaim cannot wait for a recall, and no delegations are granted while one is expected.
-        let mut _delegations = None;
-        if !cx.server.awaits_hosts() {
-            _delegations = self.recall(cx).await?;
-            self.node.revalidate_to_lock(cx.caller, self.lock.exclusive).await?;
+        if cx.server.awaits_hosts() {
+            return application.await;
         }
+        let _delegations = self.recall(cx).await?;
+        let is_contended = self.with_requested(|requested| lock_revalidation::is_contended(cx.server, requested));
+        let is_granted = |applied: &Option<Applied>| *applied == Some(Applied::Done);
+        lock_revalidation::around(cx, &self.node, (self.lock.exclusive, is_contended), application, is_granted).await
+    }
+
+    async fn apply(&self, cx: &Context<'_>, change: impl Fn(bool) -> HostChange) -> Result<Option<Applied>, Failure> {
         let _turn = cx.server.lock_turn(self.node.identity()).await;
         if self.conflict(cx).await?.is_some() && self.local_conflict(cx.server).is_some() {
             return Ok(None);

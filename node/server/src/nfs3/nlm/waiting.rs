@@ -66,7 +66,8 @@ impl Waiter {
     }
 
     fn is_due(&self, server: &Server) -> bool {
-        self.refreshed.elapsed() >= REFRESH_INTERVAL || self.is_free(server)
+        // In an outage an exclusive lock stays free, and each attempt would connect to the client in vain.
+        self.refreshed.elapsed() >= REFRESH_INTERVAL || self.is_free(server) && !self.request.node.is_source_down()
     }
 
     async fn attempt(&mut self, cx: &Context<'_>) -> Result<Attempt, Failure> {

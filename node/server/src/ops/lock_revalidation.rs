@@ -1,0 +1,42 @@
+//! Revalidates a file for a lock of either protocol. The client revalidates its own cache after the grant.
+
+use forebay_proto::nfs4::Status;
+use forebay_vfs::{internal::LockKind, remote::OpenPin};
+
+use super::{Context, open_pin};
+use crate::{cluster_state::locks::stored_conflict, files::ExportObject, server::Server, state::files::Requested};
+
+/// Whether this node knows of a conflicting lock.
+pub(crate) fn is_contended(server: &Server, requested: Requested<'_>) -> bool {
+    stored_conflict(&server.plane, requested).is_some()
+        || !server.is_clustered() && server.files.conflict_in_file(requested).is_some()
+}
+
+/// Runs an attempt to `acquire` a lock. The revalidation comes first, so that an outage withholds the lock. A contended
+/// request is rarely granted, and is revalidated only then: clients that poll for a lock cost the source nothing.
+pub(crate) async fn around<T, E: From<Status>>(
+    cx: &Context<'_>,
+    node: &ExportObject,
+    (is_exclusive, is_contended): (bool, bool),
+    acquire: impl Future<Output = Result<T, E>>,
+    is_granted: fn(&T) -> bool,
+) -> Result<T, E> {
+    let mut pin = if is_contended { None } else { revalidate(cx, node, is_exclusive).await? };
+    let acquired = acquire.await;
+    if is_contended && acquired.as_ref().is_ok_and(is_granted) {
+        // The grant cannot be withdrawn, because it may have merged with the lock-owner's earlier locks.
+        pin = revalidate(cx, node, is_exclusive).await.ok().flatten();
+    }
+    open_pin::attach(cx.server, pin.map(|pin| (node.key(), pin)));
+    acquired
+}
+
+async fn revalidate(
+    cx: &Context<'_>,
+    node: &ExportObject,
+    is_exclusive: bool,
+) -> Result<Option<Box<dyn OpenPin>>, Status> {
+    let Some(cache) = node.volume().internal() else { return Ok(None) };
+    let kind = if is_exclusive { LockKind::Exclusive } else { LockKind::Shared };
+    Ok(cache.revalidate_to_lock(&cx.credentials(node), &node.file, kind).await?)
+}
