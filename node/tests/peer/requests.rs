@@ -47,7 +47,7 @@ async fn fetched_bytes_are_unchanged() {
     plain.stop().await;
 }
 
-/// Earlier releases leave all records to rustls.
+/// Each end uses kernel TLS if it can, unless it is told not to.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_replies_of_any_length_arrive_whichever_end_uses_rustls() {
     let seed = fastrand::u64(..);

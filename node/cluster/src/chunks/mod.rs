@@ -13,8 +13,6 @@ mod link;
 pub mod metrics;
 mod provider;
 mod reconnect;
-mod record_stream;
-mod records;
 pub mod server;
 mod server_connection;
 mod shared;

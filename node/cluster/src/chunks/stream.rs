@@ -1,7 +1,7 @@
 //! The byte stream of a chunk connection: a TCP socket, with or without TLS, and its input and output buffers.
 //!
-//! A chunk is sent from the memory that holds it and received directly into its final buffer. rustls would make its own
-//! copies in between, so it performs only the handshake.
+//! A chunk is sent from the memory that holds it and received directly into its final buffer. rustls makes its own
+//! copies in between, so kernel TLS takes over after the handshake where it is available.
 
 use std::{
     collections::VecDeque,
@@ -22,7 +22,6 @@ use tokio::{
 };
 use tokio_rustls::TlsStream;
 
-use super::record_stream::RecordStream;
 use crate::identity::{ALPN_CLEAR, PeerIdentity};
 
 /// Read size when no payload is expected. Frame headers are a few dozen bytes, and any payload read with them costs an
@@ -37,12 +36,11 @@ const TLS_WRITE_BYTES: usize = 256 << 10;
 /// How long to wait for the peer to close after this side has shut down writing.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The transport of a connection: plain TCP, rustls, or TLS records that the kernel or this process protects.
+/// The transport of a connection: plain TCP, rustls, or kernel TLS.
 pub(super) enum Stream {
     Plain(TcpStream),
     Tls(Box<TlsStream<BufReader<TcpStream>>>),
     Kernel(forebay_ktls::Stream),
-    Records(Box<RecordStream>),
 }
 
 impl Stream {
@@ -59,7 +57,7 @@ impl Stream {
     }
 
     /// Selects the transport for after the handshake: plain TCP if both sides negotiated it, otherwise kernel TLS if it
-    /// is available, otherwise a [`RecordStream`]. rustls continues only if it must keep the keys, or has unread input.
+    /// is available and rustls has no unread input, otherwise rustls.
     ///
     /// # Errors
     /// The peer sent unexpected data after its greeting, or the kernel rejects the keys.
@@ -68,12 +66,13 @@ impl Stream {
         let (buffered, connection) = stream.get_ref();
         let is_clear = connection.alpn_protocol() == Some(ALPN_CLEAR);
         let is_all_read = buffered.buffer().is_empty();
-        let may_take_keys = identity.allows_kernel_tls() && is_all_read && connection.wants_read();
         let is_for_kernel = !is_clear
-            && may_take_keys
+            && identity.allows_kernel_tls()
+            && is_all_read
+            && connection.wants_read()
             && connection.negotiated_cipher_suite().is_some_and(forebay_ktls::supports)
             && forebay_ktls::prepare(buffered.get_ref()).is_ok();
-        if !is_clear && !may_take_keys {
+        if !is_clear && !is_for_kernel {
             return Ok(Self::Tls(stream));
         }
         if !is_all_read {
@@ -87,16 +86,13 @@ impl Stream {
             return Ok(Self::Plain(tcp));
         }
         let secrets = session.dangerous_extract_secrets().map_err(io::Error::other)?;
-        if is_for_kernel {
-            return forebay_ktls::Stream::start(tcp, &secrets).map(Self::Kernel);
-        }
-        Ok(Self::Records(Box::new(RecordStream::new(tcp, &secrets)?)))
+        forebay_ktls::Stream::start(tcp, &secrets).map(Self::Kernel)
     }
 
     /// The peer's certificate chain. Only reliable during the handshake: `finish_handshake` may discard it.
     pub(super) fn certificates(&self) -> Option<&[CertificateDer<'static>]> {
         match self {
-            Self::Plain(_) | Self::Kernel(_) | Self::Records(_) => None,
+            Self::Plain(_) | Self::Kernel(_) => None,
             Self::Tls(stream) => stream.get_ref().1.peer_certificates(),
         }
     }
@@ -126,7 +122,6 @@ impl AsyncWrite for Stream {
             },
             Self::Tls(stream) => Pin::new(stream).poll_write_vectored(context, slices),
             Self::Kernel(stream) => Pin::new(stream).poll_write_vectored(context, slices),
-            Self::Records(stream) => Pin::new(&mut **stream).poll_write_vectored(context, slices),
         }
     }
 
@@ -139,7 +134,6 @@ impl AsyncWrite for Stream {
             Self::Plain(stream) => Pin::new(stream).poll_flush(context),
             Self::Tls(stream) => Pin::new(stream).poll_flush(context),
             Self::Kernel(stream) => Pin::new(stream).poll_flush(context),
-            Self::Records(stream) => Pin::new(&mut **stream).poll_flush(context),
         }
     }
 
@@ -148,7 +142,6 @@ impl AsyncWrite for Stream {
             Self::Plain(stream) => Pin::new(stream).poll_shutdown(context),
             Self::Tls(stream) => Pin::new(stream).poll_shutdown(context),
             Self::Kernel(stream) => Pin::new(stream).poll_shutdown(context),
-            Self::Records(stream) => Pin::new(&mut **stream).poll_shutdown(context),
         }
     }
 }
@@ -258,7 +251,7 @@ impl Wire {
                 Poll::Ready(Ok(0)) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 Poll::Ready(Ok(count)) => {
                     self.advance(count);
-                    (progressed, self.unflushed) = (true, matches!(self.stream, Stream::Tls(_) | Stream::Records(_)));
+                    (progressed, self.unflushed) = (true, matches!(self.stream, Stream::Tls(_)));
                 }
                 Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
                 Poll::Pending => break,
@@ -292,11 +285,6 @@ impl Wire {
             Stream::Plain(stream) => poll_read(stream, context, &mut self.input, payload),
             Stream::Tls(stream) => poll_read(stream, context, &mut self.input, payload),
             Stream::Kernel(stream) => poll_read(stream, context, &mut self.input, payload),
-            Stream::Records(stream) => {
-                stream.poll_receive(context, &mut self.input, payload).map_ok(|(bytes, is_payload)| {
-                    Step::of_read(bytes, if is_payload { ReceiveBuffer::Payload } else { ReceiveBuffer::Input })
-                })
-            }
         }
     }
 

@@ -14,25 +14,23 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use forebay_proto::{
     nfs4::PROC_NULL,
-    rpc::{CallHeader, Credential, marker},
+    rpc::{CallHeader, Credential, RecordReader, marker},
     xdr::{Encoded, Writer},
 };
 use forebay_vfs::mutation::Permit;
 use parking_lot::Mutex;
 use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader},
     net::TcpStream,
     sync::{mpsc, oneshot},
 };
 use tokio_util::sync::CancellationToken;
 
 /// Maximum record size: a full READ reply, with a margin for servers that send more.
-const REPLY_MAX: usize = 8 << 20;
-/// Maximum fragments per record. Real servers send at most a few.
-const FRAGMENTS_MAX: u32 = 64;
+const REPLY_MAX: u32 = 8 << 20;
 /// Capacity of the send queue. It exceeds the calls in flight, to leave room for probes and callbacks.
 const QUEUE_CAPACITY: usize = super::limit::CALLS_MAX + 32;
 /// Size of the read buffer, which can take several small replies at once.
@@ -212,6 +210,12 @@ impl Link {
         self.pending.lock().as_ref().is_none_or(HashMap::is_empty)
     }
 
+    fn note_read(&self) {
+        self.reads.fetch_add(1, Ordering::Relaxed);
+        self.is_probed.store(false, Ordering::Relaxed);
+        self.reset_silence();
+    }
+
     fn reset_silence(&self) {
         let now = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.last_received_ms.store(now, Ordering::Relaxed);
@@ -277,9 +281,9 @@ async fn write_all(
 }
 
 async fn read_all(link: Arc<Link>, reader: impl AsyncRead + Unpin, callbacks: mpsc::Sender<Callback>) {
-    let mut records = Records { reader, buffer: BytesMut::with_capacity(BUFFER_BYTES), link: link.clone() };
+    let mut reader = BufReader::with_capacity(BUFFER_BYTES, reader);
     let reading = async {
-        while let Ok(record) = records.next().await {
+        while let Ok(record) = read_record(&mut reader, || link.note_read()).await {
             link.deliver(record, &callbacks);
         }
     };
@@ -291,59 +295,37 @@ async fn read_all(link: Arc<Link>, reader: impl AsyncRead + Unpin, callbacks: mp
     link.pending.lock().take();
 }
 
-/// Cuts the stream into records.
-struct Records<R> {
-    reader: R,
-    buffer: BytesMut,
-    link: Arc<Link>,
-}
-
-impl<R: AsyncRead + Unpin> Records<R> {
-    async fn next(&mut self) -> io::Result<Bytes> {
-        let mut body = BytesMut::new();
-        for _ in 0..FRAGMENTS_MAX {
-            let (length, last) = self.marker().await?;
-            if body.len() + length > REPLY_MAX {
-                return Err(io::Error::new(io::ErrorKind::InvalidData, "the record is too long"));
-            }
-            // Allocate no more than the record needs, because slices of it are cached for a long time.
-            body.reserve(length);
-            let end = body.len() + length;
-            let buffered = length.min(self.buffer.len());
-            body.extend_from_slice(&self.buffer[..buffered]);
-            self.buffer.advance(buffered);
-            while body.len() < end {
-                let missing = end - body.len();
-                let read = self.reader.read_buf(&mut (&mut body).limit(missing)).await?;
-                self.on_read(read)?;
-            }
-            if last {
-                return Ok(body.freeze());
-            }
+/// Reads a record into a buffer of its own size, because slices of it are cached for a long time.
+async fn read_record(reader: &mut (impl AsyncRead + Unpin), on_read: impl Fn()) -> io::Result<Bytes> {
+    let (mut records, mut input) = (RecordReader::new(REPLY_MAX), BytesMut::new());
+    loop {
+        if let Some(record) = records.next_record(&mut input).map_err(io::Error::other)? {
+            return Ok(record);
         }
-        Err(io::Error::new(io::ErrorKind::InvalidData, "the record has too many fragments"))
-    }
-
-    async fn marker(&mut self) -> io::Result<(usize, bool)> {
-        loop {
-            if let Some(marker) = self.buffer.first_chunk::<4>() {
-                let marker = u32::from_be_bytes(*marker);
-                self.buffer.advance(4);
-                return Ok(((marker & !(1 << 31)) as usize, marker >> 31 == 1));
-            }
-            self.buffer.reserve(BUFFER_BYTES);
-            let read = self.reader.read_buf(&mut (&mut self.buffer).limit(BUFFER_BYTES)).await?;
-            self.on_read(read)?;
-        }
-    }
-
-    fn on_read(&self, read: usize) -> io::Result<()> {
-        if read == 0 {
+        let missing = records.missing(&input);
+        input.reserve(missing);
+        if reader.read_buf(&mut (&mut input).limit(missing)).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        self.link.reads.fetch_add(1, Ordering::Relaxed);
-        self.link.is_probed.store(false, Ordering::Relaxed);
-        self.link.reset_silence();
-        Ok(())
+        on_read();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn each_record_has_a_buffer_of_its_own_size() {
+        let bodies = [vec![1; 100], vec![2; 3 * BUFFER_BYTES + 4], vec![3; 60]];
+        let stream: Vec<u8> = bodies.iter().flat_map(|body| [&marker(body.len())[..], body].concat()).collect();
+        let mut reader = BufReader::with_capacity(BUFFER_BYTES, &stream[..]);
+        for body in bodies {
+            let mut record = read_record(&mut reader, || ()).await.unwrap().try_into_mut().unwrap();
+            assert_eq!(record, body);
+            record.clear();
+            assert!(!record.try_reclaim(body.len() + 5), "only the marker is spare");
+        }
+        assert_eq!(read_record(&mut reader, || ()).await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
     }
 }
