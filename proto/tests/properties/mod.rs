@@ -11,7 +11,7 @@ use forebay_proto::{
         frame::{FrameError, Greeting, HEAD_MAX, Reply as PeerReply, Request, frame, take_head},
     },
     limits::{AUTH_SYS_GROUPS_MAX, BLOB_MAX, LONG_LIST_MAX, RECORD_MAX, SHORT_LIST_MAX, TEST_STATEIDS_MAX},
-    nfs3,
+    nfs3::{self, nlm, nsm},
     nfs4::{
         Attributes, Bitmap, Component, CompoundHeader, Fattr, Op, OpNumber, OpReply, ReplyHeader, Stateid, Status,
         acl::{AclEntries, FsLocations},
@@ -38,6 +38,8 @@ pub const TARGETS: &[Target] = &[
     ("xdr_lists", xdr_lists),
     ("nfs3_calls", nfs3_calls),
     ("nfs3_replies", nfs3_replies),
+    ("nlm", nlm),
+    ("nsm", nsm),
     ("peer_frames", peer_frames),
     ("gss", gss),
     ("acls", acls),
@@ -222,6 +224,24 @@ pub fn nfs3_calls(data: &[u8]) {
 pub fn nfs3_replies(data: &[u8]) {
     let Some((&[pick, procedure, _, _], data)) = data.split_first_chunk() else { return };
     procedures_decode_to_themselves!(Reply, pick, u32::from(procedure), data);
+}
+
+/// Arguments and results of the network lock manager. The first byte picks which, the second the procedure.
+pub fn nlm(data: &[u8]) {
+    let Some((&[pick, procedure, _, _], data)) = data.split_first_chunk() else { return };
+    match pick % 2 {
+        0 => procedures_decode_to_themselves!(@program nlm::Call, nlm::PROCEDURES, u32::from(procedure), data),
+        _ => procedures_decode_to_themselves!(@program nlm::Reply, nlm::PROCEDURES, u32::from(procedure), data),
+    }
+}
+
+/// Like `nlm`, for the status monitor.
+pub fn nsm(data: &[u8]) {
+    let Some((&[pick, procedure, _, _], data)) = data.split_first_chunk() else { return };
+    match pick % 2 {
+        0 => procedures_decode_to_themselves!(@program nsm::Call, nsm::PROCEDURES, u32::from(procedure), data),
+        _ => procedures_decode_to_themselves!(@program nsm::Reply, nsm::PROCEDURES, u32::from(procedure), data),
+    }
 }
 
 /// A peer stream yields the same heads and error however it is split, and each head round-trips. The first byte selects
