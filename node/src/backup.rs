@@ -7,11 +7,3 @@ pub use forebay_server::files::HIDDEN_DIRECTORY;
 
 #[doc(hidden)]
 pub use crate::compat::backup::*;
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn backups_are_in_the_directory_that_clients_cannot_see() {
-        assert_eq!(forebay_recovery::backup::HIDDEN.as_bytes(), super::HIDDEN_DIRECTORY);
-    }
-}

@@ -33,6 +33,7 @@ use forebay_server::{files::Export, server::Server};
 use forebay_sources::local::{LocalOptions, LocalSource};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 
 use self::table::Rows;
 use crate::{
@@ -119,7 +120,7 @@ pub struct Exports {
     /// The configured exports and rules of a standalone node, whose export table has only derived exports.
     configured: Mutex<Arc<Rows>>,
     /// The rows that were applied last.
-    applied: Mutex<Arc<Rows>>,
+    applied: watch::Sender<Arc<Rows>>,
     /// Why the last scan of a rule failed, by its key. Only the leader scans.
     scan_errors: Mutex<BTreeMap<String, String>>,
     server: Arc<Server>,
@@ -217,7 +218,7 @@ impl Exports {
     }
 
     fn applied_rows(&self) -> Arc<Rows> {
-        self.applied.lock().clone()
+        self.applied.borrow().clone()
     }
 
     pub fn metadata(&self) -> &MetadataStore {
@@ -322,7 +323,7 @@ impl Exports {
             Err(error) => tracing::error!(%error, "cannot update the namespace; exports are unchanged (this is a bug)"),
         }
         *self.active.lock() = now;
-        *self.applied.lock() = Arc::new(rows);
+        self.applied.send_replace(Arc::new(rows));
     }
 
     /// The export table, if it differs from what is applied or a failed export is due for a retry.
@@ -397,15 +398,11 @@ impl Exports {
 
     /// Waits until a change is applied on this node.
     async fn wait_until_applied(&self, name: &str, record: Option<&ExportRecord>) -> Response {
-        let started = Instant::now();
-        loop {
-            if self.applied_rows().get(name) == record {
-                return Response::Applied(self.failure(name).filter(|_| !table::is_rule(name)));
-            }
-            if started.elapsed() > APPLY_TIMEOUT {
-                return Response::Behind;
-            }
-            tokio::time::sleep(POLL_INTERVAL / 4).await;
+        let mut applied = self.applied.subscribe();
+        let is_applied = async { applied.wait_for(|rows| rows.get(name) == record).await.is_ok() };
+        match tokio::time::timeout(APPLY_TIMEOUT, is_applied).await {
+            Ok(true) => Response::Applied(self.failure(name).filter(|_| !table::is_rule(name))),
+            _ => Response::Behind,
         }
     }
 

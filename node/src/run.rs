@@ -288,7 +288,13 @@ impl Node {
         // know that this node has left.
         if let (Some(cluster), Some(coherence)) = (&self.cluster, self.network.coherence()) {
             let latest = deadline.max(tokio::time::Instant::now() + LEAVE_TIME_MIN);
-            if tokio::time::timeout_at(latest, cluster.leave(|| coherence.epoch())).await.is_err() {
+            if tokio::time::timeout_at(
+                latest,
+                forebay_cluster::internal::leave(cluster, forebay_coherence::internal::ring_epochs(coherence)),
+            )
+            .await
+            .is_err()
+            {
                 tracing::warn!("the drain has timed out while the quorum may still need this node");
             }
             if cluster.is_last() {

@@ -27,10 +27,20 @@ pub struct Scenario {
     pub has_clientless_node: bool,
     /// Whether each node has a settable clock.
     pub has_clocks: bool,
+    /// Whether the nodes run with the library that makes their disks hang or fail.
+    pub has_faulty_disks: bool,
 }
 
 const fn row(name: &'static str, description: &'static str, faults: &'static [Fault], limits: Limits) -> Scenario {
-    Scenario { name, description, faults, limits, has_clientless_node: false, has_clocks: false }
+    Scenario {
+        name,
+        description,
+        faults,
+        limits,
+        has_clientless_node: false,
+        has_clocks: false,
+        has_faulty_disks: false,
+    }
 }
 
 /// Limits for a crash that the balancer must detect.
@@ -74,7 +84,10 @@ pub const ALL: &[Scenario] = &[
     ),
     row("slow-peer", "20 % packet loss between nodes", &[network::slow_peer], stall_up_to(25.0)),
     row("grey-network", "a follower and the leader lose the source, a peer or packets", &[grey::of_network], GREY),
-    row("grey-disks", "a follower's and the leader's disks hang or are full", &[grey::of_disks], GREY),
+    Scenario {
+        has_faulty_disks: true,
+        ..row("grey-disks", "a follower's and the leader's disks hang or are full", &[grey::of_disks], GREY)
+    },
     row(
         "spot-drain",
         "a Spot interruption with two minutes' notice, and a replacement node",

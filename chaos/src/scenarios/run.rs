@@ -49,7 +49,7 @@ pub fn run(plan: &Plan, logs: Option<&Path>) -> Result<Report> {
         options.node_options.insert(0, "--client-address=advertised".into());
     }
     let files = tempfile::tempdir()?;
-    if scenario.name == "grey-disks" {
+    if scenario.has_faulty_disks {
         options.environment.push(("LD_PRELOAD", disk::build_fault_library(files.path())?));
     }
     let mut tls = None;

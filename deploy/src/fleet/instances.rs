@@ -40,6 +40,8 @@ impl Broken {
 
 /// The instance that a record (`ACCOUNT/HOST:PORT`) names, if it is of this account and region. EC2 would not show another.
 fn instance_of<'a>(record: &'a str, account: &str, region: &str) -> Option<&'a str> {
+    // Two accounts that the metadata service does not name may differ.
+    let account = Some(account).filter(|account| !account.is_empty())?;
     let (host, _) = record.strip_prefix(account)?.strip_prefix('/')?.rsplit_once(':')?;
     let (instance, _) = host.split_once('.')?;
     (peers::name(instance, region) == host).then_some(instance)
@@ -136,5 +138,6 @@ mod tests {
         assert_eq!(of("12/i-1.eu-west-1.compute.internal:2051"), Some("i-1"));
         assert_eq!(of("123/i-1.eu-west-1.compute.internal:2051"), None);
         assert_eq!(of("12/i-1.eu-west-2.compute.internal:2051"), None);
+        assert_eq!(instance_of("/i-1.eu-west-1.compute.internal:2051", "", "eu-west-1"), None, "an unknown account");
     }
 }

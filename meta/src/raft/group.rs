@@ -326,6 +326,15 @@ impl<C: Core> Group<C> {
         }
     }
 
+    pub(super) async fn until(&self, condition: impl Fn(&Status) -> bool) {
+        let mut metrics = self.inner.raft.metrics();
+        while !condition(&self.status()) {
+            if metrics.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+    }
+
     /// The voters of this node's latest configuration; during joint consensus, the new ones. Without a majority of them,
     /// this node can neither win an election nor commit an entry.
     pub fn newest_voters(&self) -> BTreeSet<NodeId> {

@@ -53,6 +53,12 @@ pub use crate::compat::raft::*;
 #[doc(hidden)]
 pub mod internal {
     pub use super::append_response::AppendResponse;
+    use super::{Core, Group, Status};
+
+    /// Waits until the group's status on this node satisfies a condition. A stopped member never does.
+    pub async fn until<C: Core>(group: &Group<C>, condition: impl Fn(&Status) -> bool) {
+        group.until(condition).await;
+    }
 }
 
 /// Asserts that `bytes` equals a golden file, and returns the file. With `FOREBAY_WRITE_GOLDEN` set, a missing file is

@@ -12,3 +12,9 @@ pub fn set_sole_writer(source: &CachedSource, is_sole_writer: bool) {
 pub fn clock_offset(source: &CachedSource) -> Option<i64> {
     source.context.clock.proven_offset()
 }
+
+/// Completes when the last reference to the cache has been dropped.
+pub fn until_dropped(source: &CachedSource) -> impl Future<Output = ()> + Send + use<> {
+    let mut in_use = source.in_use.subscribe();
+    async move { while in_use.changed().await.is_ok() {} }
+}

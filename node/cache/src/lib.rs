@@ -111,6 +111,8 @@ pub struct CachedSource {
     peer_prefetches: SingleFlight<u128, ()>,
     /// For the requests of peers. `None` on a standalone node.
     cluster: Option<ClusterContext>,
+    /// Closed when the values for all clients have been dropped.
+    in_use: tokio::sync::watch::Sender<()>,
 }
 
 /// The stable number under which the chunk store accounts for an export's data.
@@ -181,6 +183,7 @@ impl CachedSource {
             written: Arc::default(),
             peer_prefetches: SingleFlight::default(),
             cluster,
+            in_use: tokio::sync::watch::Sender::default(),
         })
     }
 
@@ -204,6 +207,7 @@ impl CachedSource {
             written: self.written.clone(),
             peer_prefetches: self.peer_prefetches.clone(),
             cluster: self.cluster.clone(),
+            in_use: self.in_use.clone(),
         })
     }
 

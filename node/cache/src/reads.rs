@@ -184,7 +184,7 @@ impl CachedSource {
 
     /// Whether the name under which a file was listed leads to another one. The path to its directory is then intact, and
     /// all nodes have learnt of that directory's new version. After an `rsync`, this saves a repair for each file.
-    async fn is_replaced(self: &Arc<Self>, user: &Credentials, vanished: &CachedFile) -> bool {
+    pub(crate) async fn is_replaced(self: &Arc<Self>, user: &Credentials, vanished: &CachedFile) -> bool {
         let Some((page, index)) = vanished.state().listed() else { return false };
         let Some(dir) = self.attributes.table.peek(page.dir.into()) else { return false };
         let found = match self.directories.cached_name(&dir, page.name(index)) {

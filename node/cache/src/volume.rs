@@ -157,7 +157,7 @@ impl CachedVolume {
                 result = Err(SourceError::Stale);
             }
         }
-        if matches!(result, Err(SourceError::Stale)) {
+        if matches!(result, Err(SourceError::Stale)) && !Box::pin(self.0.is_replaced(user, file)).await {
             Box::pin(self.0.repair.on_mutation_of_vanished(file.cluster_key())).await;
         }
         self.0.repair.aliases_expired(file).await;

@@ -12,6 +12,20 @@ impl View {
     }
 }
 
+#[cfg(feature = "member")]
+impl crate::membership::Cluster {
+    /// Leaves the ring gracefully, and waits until the quorum does not need this node. `current_ring` returns the ring
+    /// epoch that this node currently uses.
+    pub async fn leave(&self, current_ring: impl Fn() -> u64) {
+        self.leave_ring(move |epoch| async move {
+            while current_ring() < epoch {
+                tokio::time::sleep(crate::membership::VIEW_POLL_INTERVAL).await;
+            }
+        })
+        .await;
+    }
+}
+
 pub mod root {
     use forebay_meta::{State, state::NodeId};
 

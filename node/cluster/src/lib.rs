@@ -15,6 +15,9 @@ pub mod host;
 #[cfg(feature = "member")]
 pub mod identity;
 #[cfg(feature = "member")]
+#[doc(hidden)]
+pub mod internal;
+#[cfg(feature = "member")]
 pub mod join;
 #[cfg(feature = "member")]
 mod lease_runtime;

@@ -133,6 +133,8 @@ pub struct Coherence {
     /// Read-locked by every client call.
     pub(super) inner: ReadMostly<Inner>,
     pub(super) changed: Notify,
+    /// A migration waits for the returns of delegations, so they are sent before the next tick.
+    returns_due: Notify,
     /// Publishes the current ring epoch to tasks that wait for a ring change.
     pub(super) ring_epoch: watch::Sender<u64>,
     caches: RwLock<HashMap<String, Weak<dyn ExportCache>>>,
@@ -194,6 +196,7 @@ impl Coherence {
             started: Instant::now(),
             inner: ReadMostly::with_shards_max(inner, LOCK_SHARDS_MAX),
             changed: Notify::new(),
+            returns_due: Notify::new(),
             ring_epoch: watch::Sender::new(0),
             caches: RwLock::default(),
             invalidations: AtomicU64::new(0),
@@ -535,6 +538,7 @@ impl Coherence {
                 () = self.stop.cancelled() => return,
                 changed = views.changed() => if changed.is_err() { return },
                 changed = leases.changed() => if changed.is_err() { return },
+                () = self.returns_due.notified() => {}
                 _ = ticks.tick() => {}
             }
             self.apply_lease(*leases.borrow_and_update());

@@ -22,6 +22,8 @@ mod expiry_scope;
 mod holder;
 mod inheritance;
 pub mod intent;
+#[doc(hidden)]
+pub mod internal;
 mod invalidation;
 mod last_change;
 pub mod messages;

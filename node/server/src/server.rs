@@ -126,6 +126,7 @@ pub struct Server {
     options: ServerOptions,
     grace: Grace,
     lifecycle: Mutex<Lifecycle>,
+    adoption_ended: tokio::sync::Notify,
     /// The queues of newly opened small files. Each export has its own, so that a hung source delays no other's pins.
     pub(crate) opened: ReadMostly<ahash::HashMap<ExportId, tokio::sync::mpsc::Sender<Opened>>>,
     /// The files that are being opened at their sources.
@@ -217,6 +218,7 @@ impl Server {
             options,
             grace,
             lifecycle: Mutex::default(),
+            adoption_ended: tokio::sync::Notify::new(),
             is_draining: AtomicBool::new(false),
             redirects: OnceLock::new(),
             mutations: Mutations::default(),

@@ -51,30 +51,39 @@ impl BackgroundTasks {
     ) -> Self {
         let tasks = Self { stop: CancellationToken::new(), tracker: TaskTracker::new() };
         let AdminState { server, metrics, cluster, exports, backup, fleet, .. } = state.clone();
-        tasks.spawn_until_stopped(super::predecessor::succeed(server.clone(), state.network.clone()));
+        tasks.spawn_until_stopped(
+            "the succession of the previous process",
+            super::predecessor::succeed(server.clone(), state.network.clone()),
+        );
         if let Some(exports) = exports {
-            tasks.spawn_until_stopped(async move { exports.run().await });
+            tasks.spawn_until_stopped("the export table", async move { exports.run().await });
         }
         drop(listeners.starting);
         if let Some(monitor) = listeners.monitor {
-            tasks.spawn_until_stopped(admin::serve_monitor(monitor, state.clone()));
+            tasks.spawn_until_stopped("the monitor port", admin::serve_monitor(monitor, state.clone()));
         }
         tasks.tracker.spawn(permanent(
             "the admin port",
             admin::serve_with(listeners.admin, state, listeners.routes, tasks.stop.clone()),
         ));
         tasks.tracker.spawn(permanent("the expiry of leases", tick(server.clone(), metrics, tasks.stop.clone())));
-        tasks.spawn_until_stopped(recalls::watch(server.clone()));
-        tasks.spawn_until_stopped(forebay_server::internal::watch_holds(server.clone()));
-        tasks.spawn_until_stopped(forebay_server::ops::lock::migrate(server.clone()));
+        tasks.spawn_until_stopped("the recall of delegations", recalls::watch(server.clone()));
+        tasks.spawn_until_stopped("the review of holds", forebay_server::internal::watch_holds(server.clone()));
+        tasks.spawn_until_stopped("the migration of locks", forebay_server::ops::lock::migrate(server.clone()));
         let floating_names = interop.floating_addresses.iter().map(ToString::to_string);
         let (monitored, names): (_, Vec<_>) =
             (server.clone(), interop.mount_names.iter().cloned().chain(floating_names).collect());
-        tasks.spawn_until_stopped(async move { monitored.monitor_hosts(&names).await });
+        tasks
+            .spawn_until_stopped("the monitoring of NFSv3 hosts", async move { monitored.monitor_hosts(&names).await });
         let collected = server.clone();
-        tasks.spawn_until_stopped(async move { handle_collector::run(&collected.namespace).await });
+        tasks.spawn_until_stopped("the collection of filehandles", async move {
+            handle_collector::run(&collected.namespace).await
+        });
         if let Some((offered, tls)) = server.encryption().cloned().zip(config.tls.clone()) {
-            tasks.spawn_until_stopped(encryption::reload_on_change(offered, tls, encryption::RELOAD_INTERVAL));
+            tasks.spawn_until_stopped(
+                "the reload of certificates",
+                encryption::reload_on_change(offered, tls, encryption::RELOAD_INTERVAL),
+            );
         }
         if config.nfs3 && !interop.is_port_mapper_off {
             tasks.tracker.spawn(permanent(
@@ -86,25 +95,28 @@ impl BackgroundTasks {
             tasks.tracker.spawn(permanent("floating addresses", floating.run(tasks.stop.clone())));
         }
         if let Some(cluster) = cluster {
-            tasks.spawn_until_stopped(floating::assign(ThisNode::clone(&cluster)));
+            tasks.spawn_until_stopped(
+                "the assignment of floating addresses",
+                floating::assign(ThisNode::clone(&cluster)),
+            );
             tasks.tracker.spawn(permanent(
                 "client migration",
                 follow_clients(server.clone(), cluster.lease.clone(), tasks.stop.clone()),
             ));
-            tasks.spawn_until_stopped(layouts::recall_on_ring_change(server.clone()));
+            tasks.spawn_until_stopped("the recall of layouts", layouts::recall_on_ring_change(server.clone()));
             let rebalance = interop.rebalance;
             let has_balancer = move || has_balancer(rebalance, fleet.as_ref());
-            tasks.spawn_until_stopped(balance::run_if(server.clone(), has_balancer));
+            tasks.spawn_until_stopped("the rebalancing of clients", balance::run_if(server.clone(), has_balancer));
         }
         if let Some(backup) = backup {
-            tasks.spawn_until_stopped(backup.run(backups::targets(config, &server)));
+            tasks.spawn_until_stopped("the backup scheduler", backup.run(backups::targets(config, &server)));
         }
         tasks
     }
 
     /// Spawns a task that does not watch the token itself, and may be dropped at any await.
-    fn spawn_until_stopped(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tracker.spawn(permanent("a background task", self.stop.clone().run_until_cancelled_owned(task)));
+    fn spawn_until_stopped(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        self.tracker.spawn(permanent(name, self.stop.clone().run_until_cancelled_owned(task)));
     }
 
     /// Cancels all tasks, and waits for them for a limited time.

@@ -369,16 +369,13 @@ impl RemoteSources {
                 cache.set_quota(export_number(&source.export), None);
                 cache.unpin_export(export_number(&source.export)).await;
             }
-            let idle = async {
-                while Arc::strong_count(&source.cached) > 1 {
-                    tokio::time::sleep(RETIRE_POLL_INTERVAL).await;
-                }
-            };
+            let (idle, metered) = (forebay_cache::internal::until_dropped(&source.cached), source.metered.clone());
+            drop(source);
             tokio::select! {
                 _ = tokio::time::timeout(RETIRE_TIMEOUT, idle) => {}
                 () = stop.cancelled() => {}
             }
-            source.metered.close().await;
+            metered.close().await;
         });
     }
 

@@ -28,6 +28,8 @@ mod compat;
 mod epochs;
 mod exchange;
 mod inherited;
+#[doc(hidden)]
+pub mod internal;
 pub mod key;
 pub mod metrics;
 pub mod ram;
@@ -281,9 +283,6 @@ impl Cache {
     /// Records that `part` of a chunk in RAM is sent to a socket. A frequently sent chunk is moved to frozen pages,
     /// which can be sent without a copy.
     pub fn note_sent(&self, key: &ChunkKey, part: &[u8]) {
-        if part.len() < forebay_pages::ZERO_COPY_MIN {
-            return;
-        }
         let Some(freeze) = self.ram.note_sent(self.inherited.key(key), part) else { return };
         match tokio::runtime::Handle::try_current() {
             Ok(runtime) => drop(runtime.spawn_blocking(freeze)),

@@ -539,13 +539,16 @@ async fn locks_survive_repeated_migration() {
     let farm = three_nodes(&[]);
     let (mut session, opened, _) = holder(&farm, 0, "a").await;
     let (mut contenders, migration) = (tokio::task::JoinSet::new(), tokio::sync::watch::Sender::new(false));
+    // For each contender, the number of its requests that began during a migration.
+    let attempts = tokio::sync::watch::Sender::new([0_u32; 3]);
     for (node, owner) in [(0, "b"), (1, "c"), (2, "d")] {
-        let mut is_migrating = migration.subscribe();
+        let (mut is_migrating, attempts) = (migration.subscribe(), attempts.clone());
         let other = farm.client(node, owner).await;
         let opening = || ops::at_then("/tree", [ops::open(owner, "file", open::ACCESS_BOTH, 0)]);
         let theirs = Stateid { seqid: 0, ..stateid(&run_retrying(&other, opening).await) };
         contenders.spawn(async move {
             loop {
+                attempts.send_modify(|attempts| attempts[node] += u32::from(*is_migrating.borrow()));
                 let lock = run_retrying(&other, || file(ops::lock(theirs, owner, LockType::Write, 5, 1))).await;
                 assert_eq!(lock.last().unwrap().status(), Status::Denied, "{owner} got a conflicting lock");
                 // Try without a pause only during a migration.
@@ -566,7 +569,14 @@ async fn locks_survive_repeated_migration() {
                 _ => break,
             }
         }
+        attempts.send_replace([0; 3]);
         migration.send_replace(true);
+        // A second request proves that the first was denied while the client had no node.
+        let mut counted = attempts.subscribe();
+        tokio::select! {
+            _ = counted.wait_for(|attempts| attempts.iter().all(|count| *count >= 2)) => {}
+            ended = contenders.join_next() => panic!("{ended:?}"),
+        }
         session = Session::resume(&options(&farm, node, "a"), clientid, next).await.unwrap();
         let lock = || file(ops::lock(Stateid { seqid: 0, ..opened }, "a", LockType::Write, 20, 1));
         assert_eq!(run_retrying(&session, lock).await.last().unwrap().status(), Status::Ok, "at node {node}");

@@ -95,7 +95,8 @@ async fn partial_chunk_is_discarded() {
             }
         }
     };
-    let (result, _raw) = tokio::join!(requests, whole_reply);
+    let exchange = async { tokio::join!(requests, whole_reply) };
+    let (result, _raw) = tokio::time::timeout(forebay_fixtures::HANG_TIMEOUT, exchange).await.unwrap();
     assert_eq!(result, Ok(Fetched::Data { bytes: content(&whole(1)), eof: true }));
     client.peer.close().await;
 }

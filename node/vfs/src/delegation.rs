@@ -179,6 +179,10 @@ pub trait DelegationRegistry: fmt::Debug + Send + Sync {
         false
     }
 
+    /// Unstable. Waits until the client [has no pending returns](Self::has_pending_returns) from before this call.
+    #[doc(hidden)]
+    async fn flush_returns(&self, _client: u64) {}
+
     /// Collects the delegations of an adopted client. Later recalls come to this node.
     async fn claim(&self, client: u64) -> ClaimedDelegations;
 

@@ -1,5 +1,5 @@
-//! What the server needs of a cache beyond [`Volume`]. Unstable: this module is not covered by the
-//! compatibility promise.
+//! What the server, the cache and recovery share beyond the released interface. Unstable: this module is not covered
+//! by the compatibility promise.
 
 use std::{fmt, sync::Arc, time::Instant};
 
@@ -16,6 +16,12 @@ type Result<T> = std::result::Result<T, SourceError>;
 /// A cache adds less than this to the change attribute of a tentative version, if that is a timestamp. It is half of the
 /// shortest clock tick, so that the values of different ticks never collide.
 pub const CHANGE_OFFSETS: u64 = 500_000;
+
+/// The directory in an export's root that has the backups, and that clients do not see.
+pub const HIDDEN_DIRECTORY: &str = ".forebay";
+
+/// How long a file owner waits for an unreachable holder before it revokes a delegation.
+pub const UNREACHABLE_HOLDER_WAIT_MS: u64 = 15_000;
 
 /// What an export allows a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

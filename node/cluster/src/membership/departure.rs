@@ -3,7 +3,7 @@
 //! Invariant: while the cluster has a quorum, a voter's drain ends only when the quorum no longer needs it.
 
 use std::{
-    sync::atomic::Ordering,
+    sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
 
@@ -15,10 +15,11 @@ use forebay_meta::{
 use tokio::time::{sleep, timeout};
 
 use super::{
-    Cluster, HEARTBEAT, HEARTBEAT_RETRY, LEAVE_TIMEOUT, VIEW_POLL_INTERVAL,
+    Cluster, HEARTBEAT, HEARTBEAT_RETRY, LEAVE_TIMEOUT,
     start::propose,
     voters::{group_view, step_down},
 };
+use crate::View;
 
 /// A drain stops waiting once it has not reached a quorum for this long, which exceeds an election.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,9 +37,9 @@ impl Cluster {
     }
 
     /// Leaves the ring gracefully, so that the new file owners need not wait for this node's lease to expire, and waits
-    /// until the quorum does not need this node. If all nodes drain, the leader waits for the others. `current_ring`
-    /// returns the ring epoch that this node currently uses.
-    pub async fn leave(&self, current_ring: impl Fn() -> u64) {
+    /// until the quorum does not need this node. If all nodes drain, the leader waits for the others. `until_in_use`
+    /// waits until this node uses the ring of an epoch, or a later one.
+    pub(crate) async fn leave_ring<F: Future>(&self, until_in_use: impl FnOnce(u64) -> F) {
         self.serving_tx.send_replace(false);
         self.join_service.is_draining.store(true, Ordering::Relaxed);
         let since_ms = self.plane.read(|state| state.now_ms);
@@ -47,19 +48,22 @@ impl Cluster {
                 return;
             }
             // Stay up while the new file owners confirm the handoff with this node.
-            while self.view.borrow().as_ref().is_some_and(|view| view.ring.epoch > current_ring()) {
-                sleep(VIEW_POLL_INTERVAL).await;
-            }
+            let has_left = |view: &Option<Arc<View>>| {
+                view.as_ref()
+                    .is_none_or(|view| view.nodes.get(&self.me).is_none_or(|me| me.state != NodeState::Serving))
+            };
+            let mut views = self.view.clone();
+            let epoch = views.wait_for(has_left).await.ok().and_then(|view| Some(view.as_ref()?.ring.epoch));
+            until_in_use(epoch.unwrap_or_default()).await;
             sleep(HEARTBEAT).await;
         };
         if timeout(LEAVE_TIMEOUT, drain).await.is_err() {
             tracing::warn!("timed out leaving the ring; peers will wait for the node lease to expire");
         }
         self.until_not_needed(since_ms).await;
-        let is_serving = |id| self.plane.read(|state| state.nodes.ring().members.iter().any(|(node, _)| *node == id));
-        if !step_down(self.plane.group(), is_serving).await {
-            step_down(self.plane.group(), |_| true).await;
-        }
+        let is_serving =
+            |id, _| self.plane.read(|state| state.nodes.ring().members.iter().any(|(node, _)| *node == id));
+        step_down(self.plane.group(), &[&is_serving, &|_, _| true]).await;
     }
 
     async fn until_not_needed(&self, since_ms: u64) {

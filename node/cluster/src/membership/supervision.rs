@@ -62,7 +62,7 @@ impl Leader {
                 tracing::error!("writes to the data directory hang; transferring leadership");
             }
             if is_behind || is_due && self.is_deaf(&status) || verdict.quarantined.contains_key(&self.me) {
-                transfer_leadership(self.metadata.group(), |node| !verdict.quarantined.contains_key(&node)).await;
+                transfer_leadership(self.metadata.group(), &|node, _| !verdict.quarantined.contains_key(&node)).await;
             }
         }
     }

@@ -9,12 +9,12 @@ use std::{
 };
 
 use forebay_meta::{
-    raft::{Group, Peer, Status},
+    raft::{Group, Peer, Status, internal::until},
     state::{NodeId, State},
     voters::{self, GroupView, Step, VoterPolicy},
 };
 
-use super::{LEAVE_TIMEOUT, VIEW_POLL_INTERVAL, VOTER_CHECK_INTERVAL, leader::Leader};
+use super::{LEAVE_TIMEOUT, VOTER_CHECK_INTERVAL, leader::Leader};
 
 /// Timeout of one Raft membership change. A new node may first have to catch up on the whole log.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -61,7 +61,7 @@ impl Leader {
         let next_step = || self.metadata.read(|state| voters::next_step(&state.nodes, &group, self.me, policy));
         let Some(step) = next_step() else {
             if !group.voters.contains(&self.me) {
-                step_down(self.metadata.group(), |_| true).await;
+                step_down(self.metadata.group(), &[&|_, _| true]).await;
             }
             self.start_orphan_expiry().await;
             return self.remove_next_expired_node(&group).await;
@@ -77,10 +77,8 @@ impl Leader {
             Step::SetVoters(voters) => {
                 let are_ready = self.have_acknowledged(voters, &status).await;
                 // A transfer to a voter that has just died would cost an election.
-                let matched = self.metadata.group().status().matched;
-                let may_lead =
-                    |id: NodeId| voters.contains(&id) && matched.get(&id.0).is_some_and(|at| *at >= status.last);
-                if !voters.contains(&self.me) && step_down(self.metadata.group(), may_lead).await {
+                let may_lead = |id, matched| voters.contains(&id) && matched >= status.last;
+                if !voters.contains(&self.me) && step_down(self.metadata.group(), &[&may_lead]).await {
                     return;
                 }
                 // A chosen node may have begun to drain during the wait.
@@ -100,42 +98,52 @@ impl Leader {
     /// Whether a majority of `voters`, and all new ones, store the log up to its end in `before`. A change to voters
     /// that have just died could never be committed or withdrawn.
     async fn have_acknowledged(&self, voters: &BTreeSet<NodeId>, before: &Status) -> bool {
-        let acknowledged = async {
-            loop {
-                let matched = self.metadata.group().status().matched;
-                let lags = |id: &&NodeId| **id != self.me && matched.get(&id.0).is_none_or(|at| *at < before.last);
-                let lagging: Vec<_> = voters.iter().filter(lags).collect();
-                if 2 * lagging.len() < voters.len() && lagging.iter().all(|id| before.voters.contains(&id.0)) {
-                    return;
-                }
-                tokio::time::sleep(VIEW_POLL_INTERVAL).await;
-            }
-        };
+        let acknowledged = until(self.metadata.group(), |Status { matched, .. }| {
+            let lags = |id: &&NodeId| **id != self.me && matched.get(&id.0).is_none_or(|at| *at < before.last);
+            let lagging: Vec<_> = voters.iter().filter(lags).collect();
+            2 * lagging.len() < voters.len() && lagging.iter().all(|id| before.voters.contains(&id.0))
+        });
         tokio::time::timeout(ACKNOWLEDGEMENT_TIMEOUT, acknowledged).await.is_ok()
     }
 }
 
-/// Like [`transfer_leadership`], for a healthy leader, which first completes the proposals in progress.
-pub(super) async fn step_down(group: &Group<State>, may_lead: impl Fn(NodeId) -> bool) -> bool {
+/// Whether a voter that has the log up to this index may become the leader.
+type MayLead<'a> = &'a (dyn Fn(NodeId, Option<u64>) -> bool + Sync);
+
+/// Like [`transfer_leadership`], for a healthy leader, which first completes the proposals in progress. It tries the
+/// `choices` in their order.
+pub(super) async fn step_down(group: &Group<State>, choices: &[MayLead<'_>]) -> bool {
+    let status = group.status();
+    if choices.iter().all(|may_lead| successor(&status, *may_lead).is_none()) {
+        return false;
+    }
     let _paused = group.pause_proposals().await;
-    transfer_leadership(group, may_lead).await
+    for may_lead in choices {
+        if transfer_leadership(group, *may_lead).await {
+            return true;
+        }
+    }
+    false
 }
 
-/// If this node is the leader, transfers leadership to the most up-to-date voter for which `may_lead` holds. This
-/// spares the others an election timeout. Returns whether leadership was transferred.
-pub(super) async fn transfer_leadership(group: &Group<State>, may_lead: impl Fn(NodeId) -> bool) -> bool {
-    let status = group.status();
-    let others = status.matched.iter().filter(|(id, _)| **id != status.id && status.voters.contains(id));
-    let next = others.filter(|(id, _)| may_lead(NodeId(**id))).max_by_key(|(_, matched)| **matched).map(|(id, _)| *id);
-    let Some(next) = next.filter(|_| status.leads) else { return false };
+/// The most up-to-date voter that may lead, if this node is the leader.
+fn successor(status: &Status, may_lead: MayLead<'_>) -> Option<u64> {
+    let others =
+        status.matched.iter().filter(|(id, _)| status.leads && **id != status.id && status.voters.contains(id));
+    let candidates = others.filter(|(id, matched)| may_lead(NodeId(**id), **matched));
+    candidates.max_by_key(|(_, matched)| **matched).map(|(id, _)| *id)
+}
+
+/// Transfers leadership to the [`successor`]. This spares the others an election timeout. Returns whether leadership was
+/// transferred.
+pub(super) async fn transfer_leadership(group: &Group<State>, may_lead: MayLead<'_>) -> bool {
+    let Some(next) = successor(&group.status(), may_lead) else { return false };
     let transfer = async {
         if let Err(error) = group.transfer_leadership(next).await {
             tracing::info!(%error, "leadership transfer failed");
             return false;
         }
-        while group.status().leads {
-            tokio::time::sleep(VIEW_POLL_INTERVAL).await;
-        }
+        until(group, |status| !status.leads).await;
         tracing::info!(to = next, "leadership transferred");
         true
     };

@@ -142,8 +142,8 @@ pub async fn adopt(
 /// Tells the registry that a client is at this node, and returns those of its delegations that have been revoked.
 pub(crate) async fn claim_revoked(registry: &dyn DelegationRegistry, client: ClientId) -> Vec<(StateKey, Stateid)> {
     let identify = |record: DelegationRecord| {
-        let Payload { other, seqid, .. } = decode(&record.what, RECORD_MAX)?;
-        Some((file_of(&record)?, Stateid { seqid, other }))
+        let Payload { fsid, handle, other, seqid, .. } = decode(&record.what, RECORD_MAX)?;
+        Some((StateKey::of(fsid, handle.as_bytes()), Stateid { seqid, other }))
     };
     registry.claim(client.0).await.kept.into_iter().filter(|record| record.is_revoked).filter_map(identify).collect()
 }

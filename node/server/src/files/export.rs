@@ -21,7 +21,7 @@ use crate::encryption::TlsIdentity;
 pub const ANONYMOUS: u32 = 65_534;
 
 /// The directory in an export's root that holds backups of the metadata store. It is hidden from clients.
-pub const HIDDEN_DIRECTORY: &[u8] = b".forebay";
+pub const HIDDEN_DIRECTORY: &[u8] = forebay_vfs::internal::HIDDEN_DIRECTORY.as_bytes();
 
 /// Which users are mapped to the anonymous user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]

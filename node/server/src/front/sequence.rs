@@ -24,7 +24,6 @@ const SMALLEST_REPLY: u32 = 24 + 12 + 8 + 36;
 /// How long a retransmission waits for its original. After NFS4ERR_DELAY from SEQUENCE, Linux pauses for 15 s and keeps the
 /// slot, which also holds up any recovery of its session.
 const ORIGINAL_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
 /// The properties of a call that are checked against the session's limits.
 #[derive(Clone, Copy, Debug)]
@@ -81,19 +80,16 @@ pub async fn begin(
     shape: CallShape,
     digest: u64,
 ) -> Result<SequenceStart, Status> {
-    let began = tokio::time::Instant::now();
+    let deadline = tokio::time::Instant::now() + ORIGINAL_TIMEOUT;
     loop {
         if let Some(start) = begin_now(server, args, shape, digest, server.now()) {
             return start;
         }
-        let client = server.sessions.find(&args.session)?.client.clone();
-        if client.has_left().await {
+        let session = server.sessions.find(&args.session)?;
+        if session.client.has_left().await {
             return Err(Status::BadSession);
         }
-        if began.elapsed() > ORIGINAL_TIMEOUT {
-            return Err(Status::Delay);
-        }
-        tokio::time::sleep((began.elapsed() / 4).min(POLL_INTERVAL_MAX)).await;
+        tokio::time::timeout_at(deadline, session.until_free(args.slot)).await.map_err(|_| Status::Delay)?;
     }
 }
 

@@ -10,6 +10,7 @@ use forebay_proto::nfs4::{
     ClientId,
     callback::{CallbackOp, CbRecallSlotArgs},
 };
+use forebay_vfs::internal::UNREACHABLE_HOLDER_WAIT_MS;
 use futures_util::{FutureExt as _, future::join_all};
 
 use super::{Failover, Server};
@@ -18,14 +19,11 @@ use crate::{
     state::clients::{DelegationCapabilities, MigrationState},
 };
 
-/// The polling interval while another call adopts the client.
-const ADOPTION_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The polling interval while a migrating client's calls are held back.
-const QUIESCE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// How long a migration waits for the registry to record returned delegations. One of its nodes may not respond.
 const RETURNS_TIMEOUT: Duration = Duration::from_millis(250);
-/// A file owner waits at least 15 s for an unreachable holder, so a shorter gap in the node lease costs no delegation.
-const GAP_WITHOUT_REVOCATIONS: Duration = Duration::from_secs(10);
+/// A shorter gap in the node lease costs no delegation. The margin covers the time before the gap in which the holder was
+/// unreachable already.
+const GAP_WITHOUT_REVOCATIONS: Duration = Duration::from_millis(UNREACHABLE_HOLDER_WAIT_MS * 2 / 3);
 
 /// Marks a client as being adopted until dropped.
 struct AdoptionGuard<'a> {
@@ -36,6 +34,7 @@ struct AdoptionGuard<'a> {
 impl Drop for AdoptionGuard<'_> {
     fn drop(&mut self) {
         self.server.lifecycle.lock().end_adoption(self.client);
+        self.server.adoption_ended.notify_waiters();
     }
 }
 
@@ -133,12 +132,13 @@ impl Server {
             return Ok(());
         }
         let record = loop {
+            let ended = self.adoption_ended.notified();
             let Some(record) = self.adoptable(client) else { return Ok(()) };
             if self.lifecycle.lock().begin_adoption(client) {
                 break record;
             }
             // Another call of this client is adopting it, and may fail.
-            tokio::time::sleep(ADOPTION_POLL_INTERVAL).await;
+            ended.await;
         };
         let _guard = AdoptionGuard { server: self, client };
         if let Some(fencing) = self.fencing.get() {
@@ -210,11 +210,12 @@ impl Server {
         }
         shared.set_migration(MigrationState::Leaving);
         self.prompt_holder(client);
-        let has_no_calls = || !self.sessions.of_client(client).iter().any(|session| session.busy(None));
-        let is_idle = poll_until(has_no_calls, timeout).await;
+        let sessions = self.sessions.of_client(client);
+        let calls = join_all(sessions.iter().map(|session| session.until_idle()));
+        let is_idle = tokio::time::timeout(timeout, calls).await.is_ok();
         if is_idle && let Some(registry) = self.delegation_registry() {
             // The next node would adopt these delegations, and mutations would wait while the client denies them.
-            poll_until(|| !registry.has_pending_returns(client.0), RETURNS_TIMEOUT).await;
+            let _ = tokio::time::timeout(RETURNS_TIMEOUT, registry.flush_returns(client.0)).await;
         }
         let command = Command::MoveClient { clientid: client.0, from: self.home(), to: Home::NONE };
         // The proposal has no timeout here. A late commit would move a client whose calls have resumed.
@@ -239,14 +240,4 @@ impl Server {
             }
         }
     }
-}
-
-/// Returns whether the condition became true in time.
-async fn poll_until(condition: impl Fn() -> bool, timeout: Duration) -> bool {
-    let polling = async move {
-        while !condition() {
-            tokio::time::sleep(QUIESCE_POLL_INTERVAL).await;
-        }
-    };
-    tokio::time::timeout(timeout, polling).await.is_ok()
 }

@@ -27,6 +27,7 @@ use forebay_proto::{
     xdr::{Encoded, List},
 };
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use super::{
     Now,
@@ -58,6 +59,8 @@ const BACK_OPERATIONS_MIN: u32 = 2;
 struct Slot {
     sequence: u32,
     in_progress: bool,
+    /// The end of the call must signal [`Session::freed`]. Most calls have no waiter, and skip that.
+    is_awaited: bool,
     digest: u64,
     reply: Option<Encoded>,
 }
@@ -71,6 +74,7 @@ pub struct Session {
     pub fore: ChannelAttributes,
     slots: Box<[Mutex<Slot>]>,
     highest_used: AtomicU32,
+    freed: Notify,
     /// The slots of calls that wait for a source.
     pub(crate) slot_pool: Arc<Pool>,
     /// The number of calls that wait for other clients' delegations.
@@ -130,6 +134,7 @@ impl Session {
             fore,
             slots,
             highest_used,
+            freed: Notify::new(),
             slot_pool: Arc::default(),
             waiting,
             callback_program,
@@ -205,7 +210,7 @@ impl Session {
         }
         let mut slot = slot.lock();
         if request.sequence == slot.sequence.wrapping_add(1) && !slot.in_progress {
-            *slot = Slot { sequence: request.sequence, in_progress: true, digest, reply: None };
+            *slot = Slot { sequence: request.sequence, in_progress: true, is_awaited: false, digest, reply: None };
             if request.slot > self.highest_used.load(Ordering::Relaxed) {
                 self.highest_used.fetch_max(request.slot, Ordering::Relaxed);
             }
@@ -227,6 +232,32 @@ impl Session {
             let mut slot = slot.lock();
             slot.in_progress = false;
             slot.reply = reply.cloned();
+            if std::mem::take(&mut slot.is_awaited) {
+                self.freed.notify_waiters();
+            }
+        }
+    }
+
+    /// Waits until no call is running on a slot.
+    pub(crate) async fn until_free(&self, slot: u32) {
+        let Some(slot) = self.slots.get(slot as usize) else { return };
+        loop {
+            let freed = self.freed.notified();
+            {
+                let mut slot = slot.lock();
+                if !slot.in_progress {
+                    return;
+                }
+                slot.is_awaited = true;
+            }
+            freed.await;
+        }
+    }
+
+    /// Waits for the running calls. The caller must keep new ones from starting.
+    pub(crate) async fn until_idle(&self) {
+        for slot in 0..self.fore.max_requests {
+            self.until_free(slot).await;
         }
     }
 

@@ -77,9 +77,8 @@ pub(super) fn are_enabled(admin: &AdminState) -> bool {
 
 /// The pins whose last run has failed for some files.
 pub(super) fn failed_pins(admin: &AdminState) -> Vec<JobStatus> {
-    let records: Vec<_> = admin.server.plane.read(|state| state.jobs().values().map(|it| it.status.clone()).collect());
-    let statuses = records.into_iter().filter_map(|status| serde_json::from_slice(&status.0).ok());
-    statuses.filter(|status: &JobStatus| status.is_pin && status.state == JobState::Failed).collect()
+    let is_failed_pin = |status: &JobStatus| status.is_pin && status.state == JobState::Failed;
+    admin.server.plane.read(|state| state.jobs().values().filter_map(JobStatus::of).filter(is_failed_pin).collect())
 }
 
 /// Brings this node's replica up to date. Without a quorum it has to do as it is.

@@ -16,11 +16,9 @@ use super::{
 use crate::{
     CONCURRENT_READS_MAX,
     inherited::{Inherited, MARKER_INDEX},
+    internal::SMALL_CHUNK_MAX,
     key::{ChunkKey, Fill, Placement, Present, Tier},
 };
-
-/// A part of a chunk of up to this size counts as a use of all of it. That is how a peer reports its use of a small file.
-const SMALL_CHUNK_MAX: usize = 256 << 10;
 
 type SharedRead = Arc<OnceCell<Option<(Bytes, Tier)>>>;
 

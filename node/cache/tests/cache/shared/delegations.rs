@@ -420,9 +420,9 @@ async fn returned_delegation_does_not_come_back_in_a_later_migration() {
         node(3).returned(DelegationReturn { file, client, number, is_revoked: false });
     }
     assert!(!node(3).has_pending_returns(1), "another client");
-    while node(3).has_pending_returns(0) {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
+    assert!(node(3).has_pending_returns(0));
+    node(3).flush_returns(0).await;
+    assert!(!node(3).has_pending_returns(0));
     let files = |records: &[DelegationRecord]| records.iter().map(|record| record.file).collect::<Vec<_>>();
     assert_eq!(files(&node(4).claim(0).await.kept), files(&kept[15..]));
 }

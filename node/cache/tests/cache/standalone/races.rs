@@ -120,8 +120,10 @@ async fn cached_listing_is_not_shared_with_user_without_search_permission() {
     };
     let (bench, direct) = list("alone", bench, user(1000)).await;
     bench.cached.invalidate_metadata();
-    let (bench, _root) = list("root", bench, superuser()).await;
+    let (bench, root) = list("root", bench, superuser()).await;
     let (_, after) = list("after root", bench, user(1000)).await;
+    assert_eq!(root, [r#"Ok("told")"#]);
+    assert!(direct.len() == 1 && direct != root, "the name without its attributes: {direct:?}");
     assert_eq!(direct, after);
 }
 

@@ -276,7 +276,7 @@ impl Coherence {
         let Some(batch) = self.registry.pending_returns.lock().take() else { return };
         let Some(ring) = self.ring() else { return };
         let (now, mut by_node) = (self.now(), BTreeMap::<NodeId, Vec<DelegationReturn>>::new());
-        for &(entry, ref copies) in batch.iter() {
+        for &(entry, ref copies) in &batch.returns {
             self.registry.table.lock().apply_return(entry, now);
             let nodes: BTreeSet<_> = replicas(&ring, entry.file).chain(copies.iter().copied()).collect();
             let others = nodes.into_iter().filter(|node| *node != self.me);
@@ -443,7 +443,15 @@ impl DelegationRegistry for Coherence {
     }
 
     fn has_pending_returns(&self, client: u64) -> bool {
-        self.registry.pending_returns.lock().contains(client)
+        !self.registry.pending_returns.lock().of(client).is_empty()
+    }
+
+    async fn flush_returns(&self, client: u64) {
+        let batches = self.registry.pending_returns.lock().of(client);
+        for batch in batches {
+            self.returns_due.notify_one();
+            batch.cancelled().await;
+        }
     }
 
     async fn claim(&self, client: u64) -> ClaimedDelegations {

@@ -4,7 +4,6 @@ use std::{
     collections::{BTreeMap, HashMap},
     fs,
     ops::ControlFlow,
-    sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
@@ -50,13 +49,12 @@ fn stable_entries_are_listed_once_while_the_directory_changes() {
         for n in 0..10_000 {
             fs::write(export.path(&format!("stable{n}")), b"").expect("space");
         }
-        let stop = AtomicBool::new(false);
+        let stop = tokio_util::sync::CancellationToken::new();
         std::thread::scope(|scope| {
+            // The scope waits for the thread, also after a failed assertion.
+            let _stop = stop.drop_guard_ref();
             scope.spawn(|| {
-                for n in (0..500).cycle() {
-                    if stop.load(Ordering::Relaxed) {
-                        break;
-                    }
+                for n in (0..500).cycle().take_while(|_| !stop.is_cancelled()) {
                     let path = export.path(&format!("moving{n}"));
                     if fs::remove_file(&path).is_err() {
                         fs::write(&path, b"").expect("space");
@@ -71,7 +69,6 @@ fn stable_entries_are_listed_once_while_the_directory_changes() {
                 let stable = (0..10_000).all(|n| counts.get(&format!("stable{n}")) == Some(&1));
                 assert!(stable, "{parent} in steps of {step}");
             }
-            stop.store(true, Ordering::Relaxed);
         });
     }
 }
