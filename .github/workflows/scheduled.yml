@@ -42,14 +42,14 @@ jobs:
         run: |
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
-      # Each run has its own thousand seeds, and a re-run repeats them. FOREBAY_RING_SEED is not set, because its test
-      # expects as many writes as if it had started at seed 1.
+      # Each run has its own thousand seeds, and a re-run repeats them.
       - name: Choose the seeds
         if: matrix.name == 'fresh-seeds'
         run: |
-          for name in FOREBAY_SEED FOREBAY_SIMULATION_SEED FOREBAY_HOLDERS_SEED FOREBAY_FUZZ_SEED FOREBAY_CHAOS_SEED; do
+          for name in FOREBAY_SEED FOREBAY_RING_SEED FOREBAY_SIMULATION_SEED FOREBAY_HOLDERS_SEED FOREBAY_FUZZ_SEED FOREBAY_CHAOS_SEED; do
             echo "$name=$((GITHUB_RUN_NUMBER * 1000))"
           done | tee -a "$GITHUB_ENV"
+          echo "FOREBAY_RING_SEEDS=$((GITHUB_RUN_NUMBER * 1000 + 199))" | tee -a "$GITHUB_ENV"
       - run: ${{ matrix.command }}
       - name: Upload the logs of failed tests
         if: failure()

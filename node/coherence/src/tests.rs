@@ -627,7 +627,10 @@ fn reads_are_never_stale() {
         completed = (completed.0 + hits, completed.1 + read, completed.2 + written);
     }
     println!("{} reads, {} of them without asking, {} writes", completed.1, completed.0, completed.2);
-    assert!(completed.0 * 10 > completed.1 && completed.2 > seeds * 50, "too few grant hits or writes: {completed:?}");
+    assert!(
+        completed.0 * 10 > completed.1 && completed.2 > (seeds + 1 - first) * 50,
+        "too few grant hits or writes: {completed:?}"
+    );
 }
 
 #[test]
