@@ -52,7 +52,7 @@ if (($${#missing[@]})); then \
   apt-get -q install -y --no-install-recommends -o "DPkg::Path=$$quiet:/usr/sbin:/usr/bin:/sbin:/bin" "$${missing[@]}"; fi
 endef
 
-.PHONY: help demo check check-unlocked test test-long build-tests test-fleet test-kernels pictures simulate public-api nextest bench bench-distance farm-day figures dist licenses fmt deps-build deps-test deps-fleet deps-containers deps-bench deps-dist cargo
+.PHONY: help demo check check-unlocked test test-long build-tests test-fleet test-kernels pictures simulate nextest bench bench-distance farm-day figures dist licenses fmt deps-build deps-test deps-fleet deps-containers deps-bench deps-dist cargo
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -104,9 +104,6 @@ pictures: build-tests ## regenerate the screenshots of docs/live.md (ten minutes
 
 simulate: deps-build ## build the cluster simulation with optimisation, and run it with ARGS, such as ARGS="--seed 7 --trace"
 	$(call WITH_ROCKSDB,0); $(CARGO) run --release --locked -p forebay-simulation -- $(ARGS)
-
-public-api: deps-build ## regenerate docs/public-api.txt
-	$(TESTED) FOREBAY_WRITE_API=1 $(CARGO) test --locked --workspace --test structure
 
 bench: deps-build deps-bench ## run the benchmarks, including NFS-Ganesha, into bench-results/report.md (about ten minutes)
 	$(RELEASED) $(CARGO) build --release --locked -p forebay-node --bin forebay

@@ -56,10 +56,10 @@ pub enum Feature {
     FailAfter,
     /// A node announces its drain before it moves its clients.
     AnnouncedDrains,
-    /// The export option `source_writers`.
+    /// Unstable. The export option `source_writers`.
     #[doc(hidden)]
     SourceWriters,
-    /// Nodes pass on the open files of migrated clients.
+    /// Unstable. Nodes pass on the open files of migrated clients.
     #[doc(hidden)]
     Holds,
 }

@@ -1,8 +1,8 @@
-//! Compares the `pub` names of the shipped crates with `docs/public-api.txt`, so that each addition is a visible choice.
+//! Checks that the `pub` names of the shipped crates are the released ones of `docs/public-api.txt`, which is closed.
 
-use std::{collections::BTreeSet, fs, path::Path};
+use std::{collections::BTreeMap, fs, path::Path};
 
-use syn::{Fields, ImplItem, Item, TraitItem, Type, Visibility};
+use syn::{Attribute, Fields, ImplItem, Item, TraitItem, Type, Visibility};
 
 use super::{is_test, leaves, name_of};
 
@@ -11,6 +11,16 @@ const UNSTABLE: &str = "internal";
 
 fn is_public(visibility: &Visibility) -> bool {
     matches!(visibility, Visibility::Public(_))
+}
+
+/// Whether the documentation begins with "Unstable". That is for what cannot be declared in an `internal` module, such as a
+/// variant or a trait's method.
+fn is_unstable(attributes: &[Attribute]) -> bool {
+    let doc = attributes.iter().filter_map(|it| it.meta.require_name_value().ok()).find(|it| it.path.is_ident("doc"));
+    let Some(syn::Expr::Lit(syn::ExprLit { lit: syn::Lit::Str(text), .. })) = doc.map(|doc| &doc.value) else {
+        return false;
+    };
+    text.value().starts_with(" Unstable")
 }
 
 fn fields(fields: &Fields) -> Vec<String> {
@@ -32,10 +42,15 @@ pub(super) fn names(item: &Item) -> Vec<String> {
         | Item::Static(syn::ItemStatic { vis, .. })
         | Item::Type(syn::ItemType { vis, .. }) => with_members(vis, Vec::new()),
         Item::Struct(it) => with_members(&it.vis, fields(&it.fields)),
-        Item::Enum(it) => with_members(&it.vis, it.variants.iter().map(|variant| variant.ident.to_string()).collect()),
+        Item::Enum(it) if !is_unstable(&it.attrs) => {
+            let variants = it.variants.iter().filter(|variant| !is_unstable(&variant.attrs));
+            with_members(&it.vis, variants.map(|variant| variant.ident.to_string()).collect())
+        }
         Item::Trait(it) => {
-            let method =
-                |item: &TraitItem| if let TraitItem::Fn(it) = item { Some(it.sig.ident.to_string()) } else { None };
+            let method = |item: &TraitItem| match item {
+                TraitItem::Fn(it) if !is_unstable(&it.attrs) => Some(it.sig.ident.to_string()),
+                _ => None,
+            };
             with_members(&it.vis, it.items.iter().filter_map(method).collect())
         }
         Item::Impl(it) if !is_test(&it.attrs) => {
@@ -65,23 +80,36 @@ pub(super) fn names(item: &Item) -> Vec<String> {
     }
 }
 
+/// A name without the module of its `impl` block, which callers do not see.
+fn without_module(name: &str) -> String {
+    match name.split("::").collect::<Vec<_>>()[..] {
+        [root, .., of, member] if of.starts_with(char::is_uppercase) && !name.contains('=') => {
+            format!("{root}: {of}::{member}")
+        }
+        _ => name.to_owned(),
+    }
+}
+
 #[test]
 fn public_names_are_those_of_the_listing() {
-    let mut found = BTreeSet::new();
+    let mut surplus = BTreeMap::<String, i32>::new();
     for (folder, modules) in super::crates(&["proto", "meta", "node", "deploy"]) {
         let root = format!("forebay_{}", folder.file_name().expect("a crate has a folder").display());
         for (path, module) in modules.0.into_iter().filter(|(path, _)| !path.iter().any(|name| name == UNSTABLE)) {
             let prefix = [&[root.clone()][..], &path].concat().join("::");
-            found.extend(module.public.iter().map(|name| format!("{prefix}::{name}\n")));
+            for name in module.public.iter().collect::<std::collections::BTreeSet<_>>() {
+                *surplus.entry(without_module(&format!("{prefix}::{name}"))).or_default() += 1;
+            }
         }
     }
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/public-api.txt");
-    if std::env::var_os("FOREBAY_WRITE_API").is_some() {
-        fs::write(&file, found.iter().cloned().collect::<String>()).expect("the listing is writable");
+    for name in fs::read_to_string(file).expect("the listing exists").lines() {
+        *surplus.entry(without_module(name)).or_default() -= 1;
     }
-    let listed =
-        fs::read_to_string(file).expect("the listing exists").split_inclusive('\n').map(str::to_owned).collect();
-    let sign = |name: &String| format!("{} {name}", if found.contains(name) { '+' } else { '-' });
-    let changes: String = found.symmetric_difference(&listed).map(sign).collect();
-    assert!(changes.is_empty(), "if these changes are intended, run `make public-api`:\n{changes}");
+    let line = |(name, count): (&String, &i32)| format!("{} {name}\n", if *count > 0 { '+' } else { '-' });
+    let changes: String = surplus.iter().filter(|(_, count)| **count != 0).map(line).collect();
+    assert!(
+        changes.is_empty(),
+        "new items must be `pub(crate)` or in `internal`, and released ones must stay:\n{changes}"
+    );
 }
