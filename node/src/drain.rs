@@ -22,6 +22,8 @@ const QUIESCE_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The time for passing on open files, even if the load balancer has used up the drain time.
 const HANDOVER_TIME_MIN: Duration = Duration::from_secs(2);
+/// A slow source must leave time for the handoff of the cache.
+const HANDOVER_TIME_MAX: Duration = Duration::from_secs(20);
 /// The part of the drain time that is reserved for leaving the ring and closing the metadata store.
 pub const SHUTDOWN_RESERVE: Duration = Duration::from_secs(5);
 
@@ -50,7 +52,10 @@ pub async fn migrate_clients(server: &Arc<Server>, health: &Health, fleet: Optio
     }
     // Clients that got a client ID just before the drain began may have created a session since.
     let _ = timeout_at(deadline, migrate_all(server)).await;
-    if timeout_at(deadline.max(Instant::now() + HANDOVER_TIME_MIN), hand_over_holds(server)).await != Ok(true) {
+    let now = Instant::now();
+    if timeout_at(deadline.clamp(now + HANDOVER_TIME_MIN, now + HANDOVER_TIME_MAX), hand_over_holds(server)).await
+        != Ok(true)
+    {
         tracing::warn!("cannot pass on all open files; those that have lost their names may become unreadable");
     }
 }

@@ -99,8 +99,8 @@ pub struct ValidationStamp {
     pub mutation_seq: u64,
     /// The number of cache entries created so far.
     pub admitted: u64,
-    /// What was required of subdirectories.
-    pub(crate) directories: crate::file::Freshness,
+    /// Whether subdirectories had the one-second rule.
+    pub(crate) is_recent: bool,
 }
 
 /// Consecutive pages of a directory.

@@ -33,6 +33,10 @@ pub(crate) enum Operation {
         is_whole: bool,
         may_modify: bool,
     },
+    /// The attributes of a regular file in an NFSv3 listing.
+    StatelessListing {
+        may_modify: bool,
+    },
     SharedLock,
     /// An NFSv4 OPEN for writing, or an exclusive lock.
     Write,
@@ -119,6 +123,7 @@ pub(crate) fn need(
     match (operation, entry.attributes.kind) {
         (Operation::Write, _) => Freshness::Now,
         (Operation::SharedLock, _) => Freshness::Recent,
+        (Operation::StatelessListing { may_modify }, _) => listing_need(policy, may_modify),
         (Operation::MissingName(_), _) if policy.lookupcache != LookupCache::All => Freshness::Now,
         (Operation::MissingName(_), _) if !is_read_mostly && !is_quiet => Freshness::Now,
         (Operation::Attributes(client) | Operation::MissingName(client), FileKind::Directory) => {
@@ -142,6 +147,12 @@ pub(crate) fn directory_need(policy: &Policy, client: Client) -> Freshness {
         (Consistency::Scratch, Client::Reader) => Freshness::Timeout,
         _ => Freshness::Recent,
     }
+}
+
+/// How fresh a file must be for [`Operation::StatelessListing`]. Only long timeouts exceed those of the client's own cache.
+#[inline]
+pub(crate) fn listing_need(policy: &Policy, may_modify: bool) -> Freshness {
+    if may_modify && policy.consistency == Consistency::Scratch { Freshness::Recent } else { Freshness::Timeout }
 }
 
 #[cfg(test)]

@@ -41,10 +41,11 @@ use parking_lot::RwLock;
 
 use crate::{
     CachedFile, CachedSource,
+    attributes::READER_MARK,
     cluster::source::PREFETCH_MARK,
     data::PART_MAX,
     directory::{CachedName, FetchedPage},
-    file::{MutationOutcome, digest},
+    file::{FileState, MutationOutcome, digest},
     for_client,
     freshness::Operation,
     ownership::ChunkSpec,
@@ -125,10 +126,13 @@ impl CachedSource {
         cluster.coherence().owns(epoch, keys).await
     }
 
-    /// What a peer needs an object for, unless that is an OPEN. It asks for a stateless open only under the one-second rule.
-    fn peer_operation(&self, file: &CachedFile, options: LookupOptions) -> Operation {
+    /// What a peer needs an object for, unless that is an OPEN.
+    fn peer_operation(&self, file: &CachedFile, state: &FileState, options: LookupOptions) -> Operation {
         match file.kind() {
             FileKind::Directory => self.attributes.stat(client_of(options)),
+            _ if options.open && !options.access && options.read == READER_MARK => {
+                self.data.stateless_open(file, state, false)
+            }
             _ if options.open => Operation::StatelessOpen { is_whole: false, may_modify: true },
             _ => Operation::Read,
         }
@@ -149,8 +153,10 @@ impl CachedSource {
         };
         // Data that was carried across mutations is older than the attributes. Peers get only dentries with proof.
         let carried = if file.kind() == FileKind::Regular { state.carried_for() } else { Duration::ZERO };
-        let age =
-            state.asked.map_or(0, |validated_at| (now.saturating_duration_since(validated_at) + carried).as_millis());
+        // The peer counts the age from its request, so the wait for the source is not part of it.
+        let age = state
+            .asked
+            .map_or(0, |validated_at| (peer.began + carried).saturating_duration_since(validated_at).as_millis());
         Some(AttributeGrant {
             attributes: state.attributes.clone(),
             content: state.version_id(),
@@ -194,7 +200,7 @@ impl CachedSource {
         if is_open && options.read > 0 {
             self.data.revalidate_for_open(user, &file, peer.began).await?;
         }
-        let operation = self.peer_operation(&file, options);
+        let operation = self.peer_operation(&file, &file.state(), options);
         // A request for the access mask also revalidates the attributes.
         let access = match options.access {
             true if is_open => Some(self.attributes.access(user, &file, Operation::Read, peer.began).await?),
@@ -373,7 +379,7 @@ impl CachedSource {
             };
             let at = if is_prefetch { now + policy.prefetch_margin(file.kind()) } else { now };
             let state = file.state();
-            let operation = self.peer_operation(&file, options);
+            let operation = self.peer_operation(&file, &state, options);
             let lacks_access =
                 options.access && state.access(digest(user), self.attributes.access_cutoff(&file, at)).is_none();
             if (1..=options.read).contains(&self.data.piggyback_len(&file, &state)) {

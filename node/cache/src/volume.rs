@@ -182,7 +182,7 @@ impl CachedVolume {
         &self,
         user: &Credentials,
         dir: &Arc<dyn Object>,
-        request: ListRequest,
+        request: ListRequest<'_>,
         sink: EntrySink<'_>,
     ) -> Result<bool> {
         let dir = downcast_arc(dir)?;
@@ -463,7 +463,7 @@ impl Volume for CachedVolume {
     }
 
     async fn revalidate_for_stateless_open(&self, user: &Credentials, file: &Arc<dyn Object>) -> Result<()> {
-        self.open_statelessly(user, file, Instant::now()).await.map(drop)
+        self.open_statelessly(user, file, forebay_vfs::internal::Stateless::Nfs3, Instant::now()).await.map(drop)
     }
 
     async fn parent(&self, user: &Credentials, dir: &Arc<dyn Object>) -> Result<Option<Arc<dyn Object>>> {

@@ -53,7 +53,7 @@ impl Server {
     }
 
     /// Reviews the holds for as long as the server runs.
-    pub(crate) async fn watch_holds(&self) {
+    pub(crate) async fn watch_holds(self: &Arc<Self>) {
         loop {
             tokio::time::sleep(INTERVAL).await;
             self.review_holds().await;
@@ -61,7 +61,7 @@ impl Server {
     }
 
     /// Passes all holds to other nodes at the end of a drain. Returns `false` if one of those keeps refusing.
-    pub(crate) async fn hand_over_holds(&self) -> bool {
+    pub(crate) async fn hand_over_holds(self: &Arc<Self>) -> bool {
         for _ in 0..ATTEMPTS {
             if self.review_holds().await {
                 return true;
@@ -72,9 +72,12 @@ impl Server {
     }
 
     /// Returns whether each hold is where it belongs.
-    async fn review_holds(&self) -> bool {
+    async fn review_holds(self: &Arc<Self>) -> bool {
         let mut requests: BTreeMap<NodeId, Vec<HeldFile>> = BTreeMap::new();
         for hold in self.holds.review() {
+            if let Some(Origin { node, user }) = hold.origin.as_ref().filter(|_| hold.is_pin_due) {
+                open_pin::on_open(self, node, user.clone(), false);
+            }
             for (node, holders) in self.settle(&hold) {
                 let Some(origin) = &hold.origin else { continue };
                 requests

@@ -13,7 +13,7 @@ pub async fn watch_holds(server: Arc<Server>) {
 }
 
 /// Has other nodes pin the files that this draining node has pinned for its former clients. Returns whether they have.
-pub async fn hand_over_holds(server: &Server) -> bool {
+pub async fn hand_over_holds(server: &Arc<Server>) -> bool {
     server.hand_over_holds().await
 }
 

@@ -1,17 +1,12 @@
 //! What the server, the cache and recovery share beyond the released interface. Unstable: this module is not covered
 //! by the compatibility promise.
 
-use std::{fmt, sync::Arc, time::Instant};
+use std::fmt;
 
 use async_trait::async_trait;
 
-use crate::{
-    Credentials, FileAttributes, SourceError,
-    remote::OpenPin,
-    volume::{EntrySink, ListLimits, Object, Volume},
-};
-
-type Result<T> = std::result::Result<T, SourceError>;
+pub use crate::volume::internal::CachingVolume;
+use crate::{FileAttributes, Time};
 
 /// A cache adds less than this to the change attribute of a tentative version, if that is a timestamp. It is half of the
 /// shortest clock tick, so that the values of different ticks never collide.
@@ -37,56 +32,36 @@ pub enum LockKind {
     Exclusive,
 }
 
-/// A volume whose answers may be older than its source.
-#[async_trait]
-pub trait CachingVolume: Send + Sync {
-    /// The same cache, with the freshness that this kind of client needs.
-    fn view(&self, client: Client) -> Arc<dyn Volume>;
+/// A caller that opens files without an OPEN, and trusts the attributes in any reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stateless {
+    Nfs3,
+    /// Another Forebay, whose users share each answer.
+    Cache,
+}
 
-    fn is_source_down(&self) -> bool;
+/// What shows that a file has other data. A rename, link or chmod changes neither.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DataVersion {
+    pub size: u64,
+    pub modified: Time,
+}
 
-    /// Revalidates a file for a lock. If the source has removed the file, the pin keeps it lockable.
-    async fn revalidate_to_lock(
-        &self,
-        user: &Credentials,
-        file: &Arc<dyn Object>,
-        kind: LockKind,
-    ) -> Result<Option<Box<dyn OpenPin>>>;
-
-    /// Revalidates a file for a call that `began` then, and may open it without an OPEN.
-    async fn open_statelessly(
-        &self,
-        user: &Credentials,
-        file: &Arc<dyn Object>,
-        began: Instant,
-    ) -> Result<StatelessOpen>;
-
-    /// Starts to confirm an OPEN that `began` then, if it was answered on that condition.
-    fn confirm_open(&self, user: &Credentials, file: &Arc<dyn Object>, began: Instant)
-    -> Option<Arc<dyn Confirmation>>;
-
-    /// Whether the policy lets this user's client use an object without calls.
-    fn may_delegate(&self, user: &Credentials, object: &dyn Object, is_write: bool) -> bool;
-
-    /// As [`Volume::read_directory`] with objects, for another cache, which validates opens with their attributes.
-    async fn list_for_cache(
-        &self,
-        user: &Credentials,
-        dir: &Arc<dyn Object>,
-        page: (u64, ListLimits),
-        sink: EntrySink<'_>,
-    ) -> Result<bool>;
+impl From<&FileAttributes> for DataVersion {
+    fn from(attributes: &FileAttributes) -> Self {
+        Self { size: attributes.size, modified: attributes.modified }
+    }
 }
 
 /// How [`CachingVolume::open_statelessly`] has answered.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StatelessOpen {
     /// As the policy requires.
-    Validated,
+    Validated(DataVersion),
     /// With stale attributes, against which no write needs to be checked.
     Stale,
     /// With these stale attributes, on which the caller may build a write.
-    StaleForWriter(Box<FileAttributes>),
+    StaleForWriter(DataVersion),
 }
 
 /// The revalidation in the background of an OPEN that was answered from recent attributes.

@@ -6,6 +6,8 @@
 //!   always returns a result.
 //! * An object of another volume is refused with [`SourceError::BadHandle`].
 
+pub(crate) mod internal;
+
 use std::{
     any::Any,
     fmt,
@@ -162,7 +164,7 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
 
     /// Unstable, like the module of its result.
     #[doc(hidden)]
-    fn internal(&self) -> Option<&dyn crate::internal::CachingVolume> {
+    fn internal(&self) -> Option<&dyn internal::CachingVolume> {
         None
     }
 

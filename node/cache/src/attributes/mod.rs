@@ -27,6 +27,7 @@ use parking_lot::Mutex;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 pub use self::horizons::FileHorizons;
+pub(crate) use self::revalidation::READER_MARK;
 use self::{horizons::Horizons, permissions::Refusals, reports::RecentReports, root::Roots, table::Table};
 use crate::{
     CachedOptions,
@@ -466,7 +467,6 @@ impl AttributeCache {
             }
             None => self.admit(&info.id, &info.attributes, stamp, &info.attributes_from),
         };
-        let stamp = self.stamp_reply(stamp, &info.attributes_from, file.cluster_key());
         if let Some(mask) = info.access {
             let mut state = file.state();
             let is_current = state.changing == 0 && state.epoch <= stamp.epoch;

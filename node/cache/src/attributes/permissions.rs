@@ -161,10 +161,7 @@ impl AttributeCache {
             return Ok(mask);
         }
         // A directory is revalidated far more often than its masks expire, and all users share that request.
-        let lacks_only_attributes = file.kind() == FileKind::Directory
-            && self.context.policy().caches_attributes()
-            && self.has_reusable_access(user, file, began);
-        if lacks_only_attributes {
+        if file.kind() == FileKind::Directory && self.has_reusable_access(user, file, began) {
             if self.revalidate(user, file, operation, began).await?.is_stale {
                 return self.stale_access(user, file, operation);
             }
@@ -178,9 +175,12 @@ impl AttributeCache {
     }
 
     /// Whether the user's mask is cached, and a revalidation that finds no change would leave it.
-    fn has_reusable_access(&self, user: &Credentials, file: &CachedFile, now: Instant) -> bool {
+    pub(crate) fn has_reusable_access(&self, user: &Credentials, file: &CachedFile, now: Instant) -> bool {
         let state = file.state();
-        state.version.is_stable() && state.asked.is_some() && self.cached_access(user, file, &state, now).is_some()
+        self.context.policy().caches_attributes()
+            && state.version.is_stable()
+            && state.asked.is_some()
+            && self.cached_access(user, file, &state, now).is_some()
     }
 
     fn stale_access(

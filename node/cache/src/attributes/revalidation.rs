@@ -18,6 +18,10 @@ use crate::{
     single_flight::{self, Flight},
 };
 
+/// A stateless open with this read length lacks only the data for the attribute timeout, so the file owner's copy counts.
+/// An earlier release always counts it, and takes the length for a harmless request.
+pub(crate) const READER_MARK: u32 = 3;
+
 impl AttributeCache {
     /// Fetches and caches attributes from the source itself, bypassing the cache and the file owner.
     pub(crate) async fn attributes_at_source(
@@ -106,17 +110,26 @@ impl AttributeCache {
         began: Instant,
     ) -> Result<Validated, SourceError> {
         self.context.counters.revalidations.increment(1);
+        let lacks_only_data = self.lacks_only_data(file, operation);
+        let is_too_old = |validated: &Validated| {
+            need == Freshness::Recent && !lacks_only_data && validated.requested_at + OPEN_VALIDITY <= began
+        };
         let requested = match need {
             Freshness::Now => self.request_at_source(user, file).await,
-            _ => match self.request_at_owner(user, file, (operation, need), began).await {
+            _ => match self.request_at_owner(user, file, (operation, need), lacks_only_data, began).await {
                 // The file owner's entry is stale, or it has applied the rule of an earlier release.
-                Ok(validated) if need == Freshness::Recent && validated.requested_at + OPEN_VALIDITY <= began => {
-                    self.request_at_source(user, file).await
-                }
+                Ok(validated) if is_too_old(&validated) => self.request_at_source(user, file).await,
                 requested => requested,
             },
         };
         requested.or_else(|error| self.or_stale(file, operation, error))
+    }
+
+    /// Whether a stateless open of another node's file would have the attribute timeout if this node had the data.
+    fn lacks_only_data(&self, file: &CachedFile, operation: Operation) -> bool {
+        let Operation::StatelessOpen { is_whole: false, may_modify } = operation else { return false };
+        !self.context.ownership.is_owner(file.cluster_key())
+            && self.need(&file.state(), Operation::StatelessOpen { is_whole: true, may_modify }) == Freshness::Timeout
     }
 
     /// Revalidates at the source itself, and caches the user's access mask too.
@@ -134,8 +147,10 @@ impl AttributeCache {
         user: &Credentials,
         file: &Arc<CachedFile>,
         (operation, need): (Operation, Freshness),
+        lacks_only_data: bool,
         began: Instant,
     ) -> Result<Validated, SourceError> {
+        let read = if lacks_only_data { READER_MARK } else { 0 };
         if need == Freshness::Open {
             // All callers that arrive during one request share the next.
             let earlier = file.state().flight().filter(|(sent, _)| *sent < began).map(|(_, flight)| flight.clone());
@@ -161,7 +176,7 @@ impl AttributeCache {
                     Some((_, flight)) => (flight, true),
                     None => {
                         let sent = Instant::now();
-                        let flight = self.spawn_revalidation(user, file, need, sent);
+                        let flight = self.spawn_revalidation(user, file, need, read, sent);
                         state.set_flight(Some((sent, flight.clone())));
                         (flight, false)
                     }
@@ -174,7 +189,7 @@ impl AttributeCache {
                 Ok(_) if joined => may_join = false,
                 // The source may have refused only the other user.
                 Err(SourceError::Errno(libc::EACCES | libc::EPERM)) if joined => {
-                    let retry = || self.spawn_revalidation(user, file, need, Instant::now());
+                    let retry = || self.spawn_revalidation(user, file, need, 0, Instant::now());
                     return self.context.share((Miss::Attributes(need), file.key(), user), retry).await;
                 }
                 result => return result,
@@ -203,13 +218,14 @@ impl AttributeCache {
         user: &Credentials,
         file: &Arc<CachedFile>,
         need: Freshness,
+        read: u32,
         began: Instant,
     ) -> Flight<Validated> {
         let (this, file, user) = (self.clone(), file.clone(), user.clone());
         single_flight::spawn(trace::propagate(async move {
             let stamp = this.stamp_request();
             // A file owner takes an open with ACCESS for an OPEN, and one without for a stateless open.
-            let options = LookupOptions { open: need != Freshness::Timeout, access: need == Freshness::Open, read: 0 };
+            let options = LookupOptions { open: need != Freshness::Timeout, access: need == Freshness::Open, read };
             let reply = this.lookup(&user, &LookupTarget::Object(file.id()), options).await;
             let reply = reply.and_then(|reply| reply.object).map(|reply| (reply.attributes, reply.attributes_from));
             let (result, origin) = match reply {

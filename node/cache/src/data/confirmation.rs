@@ -12,7 +12,10 @@ use std::{
 };
 
 use async_trait::async_trait;
-use forebay_vfs::{Credentials, FileAttributes, Time, internal::Confirmation};
+use forebay_vfs::{
+    Credentials,
+    internal::{Confirmation, DataVersion},
+};
 
 use super::DataCache;
 use crate::{
@@ -21,15 +24,10 @@ use crate::{
     single_flight::{self, Flight},
 };
 
-/// What shows that a file has other data. A rename or a new link changes neither.
-fn content(attributes: &FileAttributes) -> (u64, Time) {
-    (attributes.size, attributes.modified)
-}
-
 #[derive(Debug)]
 struct UnconfirmedOpen {
     file: Arc<CachedFile>,
-    given: (u64, Time),
+    given: DataVersion,
     /// Whether the source has other data. Without its answer, no read can fetch any.
     refuted: Flight<bool>,
     has_served: AtomicBool,
@@ -51,7 +49,7 @@ impl Confirmation for UnconfirmedOpen {
         // A fetch that meets another version replaces or invalidates the entry before it returns.
         let is_admitted = self.outcome().map(|is_refuted| !is_refuted).unwrap_or_else(|| {
             let state = self.file.state();
-            state.asked.is_some() && content(&state.attributes) == self.given
+            state.asked.is_some() && DataVersion::from(&state.attributes) == self.given
         });
         self.has_served.fetch_or(is_admitted, Relaxed);
         is_admitted
@@ -84,12 +82,14 @@ impl DataCache {
             // The file owner's reply to this OPEN is backdated, but was exact.
             let is_due = state.requested_at().is_some_and(|requested_at| requested_at < began)
                 && self.attributes.verdict(file, &state, self.open(file, &state), began) == Verdict::ServeAndConfirm;
-            is_due.then(|| content(&state.attributes))?
+            is_due.then(|| DataVersion::from(&state.attributes))?
         };
         let (this, user, opened) = (self.clone(), user.clone(), file.clone());
         let refuted = single_flight::spawn(async move {
             let validated = this.revalidate_exactly_for_open(&user, &opened, began).await?;
-            Ok(validated.map_or_else(|| content(&opened.state().attributes), |it| content(&it.attributes)) != given)
+            Ok(validated
+                .map_or_else(|| DataVersion::from(&opened.state().attributes), |it| DataVersion::from(&it.attributes))
+                != given)
         });
         Some(Arc::new(UnconfirmedOpen { file: file.clone(), given, refuted, has_served: AtomicBool::new(false) }))
     }

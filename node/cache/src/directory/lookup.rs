@@ -176,8 +176,16 @@ impl DirectoryCache {
             return Err(NOT_DIRECTORY);
         }
         let began = Instant::now();
-        if !matches!(self.dentry(user, dir, name), CachedName::Uncached) {
-            // Revalidating the directory revalidates all of its dentries.
+        let is_cached = || !matches!(self.dentry(user, dir, name), CachedName::Uncached);
+        // Revalidating the directory revalidates all of its dentries. If it has changed, the lookup needs no access mask.
+        if is_cached() && self.attributes.has_reusable_access(user, dir, began) {
+            match self.attributes.revalidate(user, dir, self.stat(), began).await {
+                Ok(validated) if !validated.is_stale => {}
+                Ok(_) | Err(SourceError::Unavailable) => return self.lookup_stale(user, dir, name),
+                Err(error) => return Err(error),
+            }
+        }
+        if is_cached() {
             match self.attributes.access(user, dir, self.stat(), began).await {
                 // The user has no cached access mask, but an earlier lookup may prove search permission.
                 Err(SourceError::Unavailable) => return self.lookup_stale(user, dir, name),

@@ -66,9 +66,11 @@ struct InvalidEntries {
 }
 
 /// Who reads the attributes in a listing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reader {
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Reader<'a> {
     Client,
+    /// A user of an NFSv3 client for which [`Operation::StatelessListing`] depends on the file.
+    Nfs3(&'a Credentials),
     /// Another cache, which validates opens with them.
     Cache,
     /// It fetches what lasts for an attribute timeout, and leaves the one-second rule until shortly before the use.
@@ -77,11 +79,11 @@ pub(crate) enum Reader {
 
 /// What a READDIR asks for.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ListRequest {
+pub(crate) struct ListRequest<'a> {
     pub(crate) cookie: u64,
     pub(crate) limits: ListLimits,
     /// `None`: entries have no attributes.
-    pub(crate) reader: Option<Reader>,
+    pub(crate) reader: Option<Reader<'a>>,
 }
 
 /// Whether an entry's cached attributes have been validated.
@@ -153,12 +155,26 @@ impl DirectoryCache {
         self.data.stateless_open(file, state, is_writer && self.attributes.may_modify(user, file, state, now))
     }
 
+    /// [`Operation::StatelessOpen`] for another cache. Any of its users may build on the answer.
+    pub(crate) fn open_by_cache(&self, file: &CachedFile, state: &FileState) -> Operation {
+        self.data.stateless_open(file, state, self.context.rank(self.client) == Client::Writer)
+    }
+
+    /// What a user of this client counts as in a listing over NFSv3.
+    pub(crate) fn nfs3_reader<'a>(&self, user: &'a Credentials) -> Reader<'a> {
+        let may_modify = self.context.rank(self.client) == Client::Writer;
+        match freshness::listing_need(&self.context.policy(), may_modify) {
+            Freshness::Timeout => Reader::Client,
+            _ => Reader::Nfs3(user),
+        }
+    }
+
     /// Passes the requested entries to `sink`. Returns `true` at the end of the directory.
     pub(crate) async fn read_directory(
         self: &Arc<Self>,
         user: &Credentials,
         dir: &Arc<CachedFile>,
-        request: ListRequest,
+        request: ListRequest<'_>,
         sink: EntrySink<'_>,
     ) -> Result<bool, SourceError> {
         if dir.kind() != FileKind::Directory {
@@ -267,7 +283,7 @@ impl DirectoryCache {
     fn list_stale(
         &self,
         dir: &CachedFile,
-        ListRequest { mut cookie, limits, reader }: ListRequest,
+        ListRequest { mut cookie, limits, reader }: ListRequest<'_>,
         is_shareable: bool,
         sink: EntrySink<'_>,
     ) -> Result<bool, SourceError> {
@@ -398,11 +414,11 @@ impl DirectoryCache {
     }
 
     /// The entries of a page that need revalidation for a call at `now`.
-    fn invalid_entries(&self, resolved: &ResolvedPage, reader: Reader, now: Instant) -> InvalidEntries {
+    fn invalid_entries(&self, resolved: &ResolvedPage, reader: Reader<'_>, now: Instant) -> InvalidEntries {
         let mut invalid = InvalidEntries::default();
 
         // The stamp is taken before any entry is checked, so that the next call detects a concurrent change.
-        let stamp = self.validation_stamp().filter(|_| reader == Reader::Client);
+        let stamp = self.validation_stamp().filter(|_| matches!(reader, Reader::Client));
         let policy = self.context.policy();
         if stamp.is_some_and(|stamp| resolved.page.is_validated(&resolved.indices(), stamp, now)) {
             return invalid;
@@ -410,7 +426,7 @@ impl DirectoryCache {
         let mut until = now + policy.max_timeout(FileKind::Regular);
         for (index, file) in resolved.files() {
             let state = file.state();
-            let operation = self.entry_operation(file, &state, reader);
+            let operation = self.entry_operation(file, &state, reader, now);
             let need = freshness::need(&state, operation, &policy, false, now);
             if state.has_names() && self.attributes.verdict(file, &state, operation, now).is_hit() {
                 until = until.min(state.fresh_until(&policy, need).unwrap_or(now));
@@ -426,10 +442,11 @@ impl DirectoryCache {
         invalid
     }
 
-    fn entry_operation(&self, file: &CachedFile, state: &FileState, reader: Reader) -> Operation {
+    fn entry_operation(&self, file: &CachedFile, state: &FileState, reader: Reader<'_>, now: Instant) -> Operation {
         match (reader, file.kind()) {
-            (Reader::Cache, FileKind::Regular) => {
-                self.data.stateless_open(file, state, self.context.rank(self.client) == Client::Writer)
+            (Reader::Cache, FileKind::Regular) => self.open_by_cache(file, state),
+            (Reader::Nfs3(user), FileKind::Regular) => {
+                Operation::StatelessListing { may_modify: self.attributes.may_modify(user, file, state, now) }
             }
             (Reader::Prefetcher, _) => Operation::Read,
             _ => self.stat(),
@@ -439,7 +456,7 @@ impl DirectoryCache {
     fn validation_stamp(&self) -> Option<ValidationStamp> {
         let ownership = self.context.ownership.stamp()?;
         let (mutation_seq, admitted) = self.attributes.generation();
-        Some(ValidationStamp { ownership, mutation_seq, admitted, directories: self.need() })
+        Some(ValidationStamp { ownership, mutation_seq, admitted, is_recent: self.need() == Freshness::Recent })
     }
 
     /// Whether a page is listed from its start within `acregmin` of its fetch. Continuing in the middle of a page does

@@ -56,6 +56,12 @@ fn rows() -> Vec<Row> {
             is_quiet: false,
             ..directory("Missing name in any other directory, with `lookupcache=all`", Operation::MissingName)
         },
+        file("NFSv3 listing: attributes of a file that the user may modify", LARGE, |client| {
+            Operation::StatelessListing { may_modify: client == Client::Writer }
+        }),
+        file("NFSv3 listing: attributes of any other file", LARGE, |_| Operation::StatelessListing {
+            may_modify: false,
+        }),
         file("NFSv4 attributes and permissions of a file", LARGE, Operation::Attributes),
         file("Data of an open file", LARGE, |_| Operation::Read),
     ]

@@ -5,7 +5,7 @@ use std::{pin::pin, sync::Arc, time::Instant};
 use async_trait::async_trait;
 use forebay_vfs::{
     Credentials, FileKind, SourceError,
-    internal::{CachingVolume, Client, Confirmation, LockKind, StatelessOpen},
+    internal::{CachingVolume, Client, Confirmation, LockKind, Stateless, StatelessOpen},
     remote::{Health, OpenPin},
     volume::{EntrySink, ListLimits, Object, Volume, downcast, downcast_arc},
 };
@@ -47,22 +47,26 @@ impl CachingVolume for CachedVolume {
         &self,
         user: &Credentials,
         file: &Arc<dyn Object>,
+        by: Stateless,
         began: Instant,
     ) -> Result<StatelessOpen> {
         let file: Arc<CachedFile> = downcast_arc(file)?;
-        let operation = self.0.directories.stateless_open(user, &file, &file.state(), began);
+        let operation = match by {
+            Stateless::Nfs3 => self.0.directories.stateless_open(user, &file, &file.state(), began),
+            Stateless::Cache => self.0.directories.open_by_cache(&file, &file.state()),
+        };
         // The outcome of a mutation in flight could not be told from another machine's change.
         let may_be_misled = || {
             let state = file.state();
             self.0.client == Client::Writer
                 && state.changing == 0
-                && self.0.attributes.may_modify(user, &file, &state, began)
+                && (by == Stateless::Cache || self.0.attributes.may_modify(user, &file, &state, began))
         };
         let revalidation = pin!(self.0.attributes.revalidate(user, &file, operation, began));
         let revalidation = self.0.prefetcher.demand(user, &file, Needs::ATTRIBUTES | Needs::FRESH, revalidation);
         Ok(match self.on_open(user, &file, revalidation).await? {
-            validated if !validated.is_stale => StatelessOpen::Validated,
-            validated if may_be_misled() => StatelessOpen::StaleForWriter(Box::new(validated.attributes)),
+            validated if !validated.is_stale => StatelessOpen::Validated((&validated.attributes).into()),
+            validated if may_be_misled() => StatelessOpen::StaleForWriter((&validated.attributes).into()),
             _ => StatelessOpen::Stale,
         })
     }
@@ -94,13 +98,18 @@ impl CachingVolume for CachedVolume {
         state.attributes.size <= SMALL_FILE_MAX && !may_be_misled
     }
 
-    async fn list_for_cache(
+    async fn list_statelessly(
         &self,
         user: &Credentials,
         dir: &Arc<dyn Object>,
+        by: Stateless,
         (cookie, limits): (u64, ListLimits),
         sink: EntrySink<'_>,
     ) -> Result<bool> {
-        self.list(user, dir, ListRequest { cookie, limits, reader: Some(Reader::Cache) }, sink).await
+        let reader = match by {
+            Stateless::Nfs3 => self.0.directories.nfs3_reader(user),
+            Stateless::Cache => Reader::Cache,
+        };
+        self.list(user, dir, ListRequest { cookie, limits, reader: Some(reader) }, sink).await
     }
 }

@@ -14,7 +14,7 @@ use forebay_proto::{
 use forebay_vfs::{
     AccessMask, Advice, Credentials, DirectoryEntry, EntryObject, FileAttributes, FileKind, NewObject, SeekWhat,
     SetAttributes, SourceError, SpaceAttributes, UNKNOWN_ID, XattrSet,
-    internal::StatelessOpen,
+    internal::Stateless,
     remote::{DirectoryChange, OpenPin},
     volume::{EntrySink, FileAt, ListLimits, MaxAge, NameIn, Object, PinnedFile, Volume, WriteDone},
 };
@@ -43,8 +43,8 @@ pub type FilePin = Option<(StateKey, Box<dyn OpenPin>)>;
 pub(crate) enum Detail {
     Names,
     Objects,
-    /// Objects for another Forebay, which validates opens with their attributes.
-    ForCache,
+    /// Objects for a caller that has no OPEN.
+    Stateless(Stateless),
 }
 
 impl ExportObject {
@@ -250,14 +250,6 @@ impl ExportObject {
         Ok(self.volume().refresh_to_open(&self.credentials(caller), &self.file).await?)
     }
 
-    /// Revalidates a regular file for a call that may open it without an OPEN.
-    pub(crate) async fn open_statelessly(&self, caller: &Caller, began: Instant) -> Result<StatelessOpen, Status> {
-        match self.volume().internal().filter(|_| self.kind() == FileKind::Regular) {
-            Some(cache) => Ok(cache.open_statelessly(&self.credentials(caller), &self.file, began).await?),
-            None => Ok(StatelessOpen::Validated),
-        }
-    }
-
     pub(crate) fn is_source_down(&self) -> bool {
         self.volume().internal().is_some_and(|cache| cache.is_source_down())
     }
@@ -454,9 +446,11 @@ impl ExportObject {
         // Filter only where it is needed, because entries are large and each sink copies them.
         let sink: EntrySink<'_> = if self.file.is_root() || notes_names { &mut filtered } else { sink };
         let user = self.credentials(caller);
-        Ok(match self.volume().internal().filter(|_| detail == Detail::ForCache) {
-            Some(cache) => cache.list_for_cache(&user, &self.file, (cookie, limits), sink).await?,
-            None => self.volume().read_directory(&user, &self.file, cookie, limits, want_objects, sink).await?,
+        Ok(match (self.volume().internal(), detail) {
+            (Some(cache), Detail::Stateless(by)) => {
+                cache.list_statelessly(&user, &self.file, by, (cookie, limits), sink).await?
+            }
+            _ => self.volume().read_directory(&user, &self.file, cookie, limits, want_objects, sink).await?,
         })
     }
 

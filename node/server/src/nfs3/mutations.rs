@@ -28,7 +28,6 @@ use super::{
 use crate::{
     files::{Node, names},
     ops::{self, Context, admission},
-    state::stale_opens::Opener,
 };
 
 /// Makes the handle's object the current one, and admits a mutation of its export.
@@ -45,18 +44,12 @@ async fn resolve_directory<F: Default>(cx: &mut Context<'_>, handle: &FileHandle
     resolve_to_mutate(cx, handle).await.map(Before::new).map_err(|status| failed(status, F::default()))
 }
 
-/// Records a write before it waits for the source. Returns its opener if the client was given stale attributes.
-fn begin_write(cx: &Context<'_>, handle: &FileHandle) -> Option<Opener> {
-    let opener = || Some((cx.caller.address, cx.server.namespace.state_key(handle.as_bytes())?));
-    cx.server.stale_opens.begin_write(opener, cx.began)
-}
-
-/// Fails a write that builds on stale attributes, if the source has another version.
-async fn check_version(cx: &Context<'_>, opener: Option<Opener>) -> Result<(), Status> {
-    let (Some(opener), Ok(node)) = (opener, cx.file()) else { return Ok(()) };
-    let at_source = node.volume().attributes_at_source(&cx.credentials(node), &node.file).await?;
-    let is_admitted = cx.server.stale_opens.admits_write(opener, (&at_source).into(), Instant::now());
-    if is_admitted { Ok(()) } else { Err(Status::Stale) }
+/// Records a write before it waits for its admission, during which its client may receive current attributes.
+fn begin_write(cx: &Context<'_>, handle: &FileHandle) {
+    let opens = &cx.server.stale_opens;
+    if let Some(file) = opens.is_used().then(|| cx.server.namespace.state_key(handle.as_bytes())).flatten() {
+        opens.begin_write((cx.caller.address, file), cx.began);
+    }
 }
 
 /// Ensures that attributes in the reply were requested after the mutation.
@@ -65,20 +58,17 @@ fn require_fresh_attributes(cx: &mut Context<'_>) {
 }
 
 pub async fn set_attr(cx: &mut Context<'_>, args: &SetAttrArgs) -> Outcome<WccData, WccData> {
-    let opener = args.attributes.size.and_then(|_| begin_write(cx, &args.file));
+    if args.attributes.size.is_some() {
+        begin_write(cx, &args.file);
+    }
     let node = resolve_to_mutate(cx, &args.file).await.map_err(|status| failed(status, WccData::default()))?;
-    let set = set(cx, &node, args, opener).await;
+    let set = set(cx, &node, args).await;
     require_fresh_attributes(cx);
     let file = wcc(cx, &node).await;
     set.map(|()| file).map_err(|status| failed(status, file))
 }
 
-async fn set(cx: &Context<'_>, node: &Node, args: &SetAttrArgs, opener: Option<Opener>) -> Result<(), Status> {
-    match opener {
-        // An empty file keeps nothing of any version.
-        Some(opener) if args.attributes.size == Some(0) => cx.server.stale_opens.forget(opener),
-        _ => check_version(cx, opener).await?,
-    }
+async fn set(cx: &Context<'_>, node: &Node, args: &SetAttrArgs) -> Result<(), Status> {
     if args.attributes.size.is_some() {
         check_write(cx).await?;
     }
@@ -97,10 +87,9 @@ async fn set(cx: &Context<'_>, node: &Node, args: &SetAttrArgs, opener: Option<O
 }
 
 pub async fn write(cx: &mut Context<'_>, args: &WriteArgs) -> Outcome<WriteOk, WccData> {
-    let opener = begin_write(cx, &args.file);
+    begin_write(cx, &args.file);
     let node = resolve_to_mutate(cx, &args.file).await.map_err(|status| failed(status, WccData::default()))?;
-    // The client may have received stale attributes while this write waited for its admission.
-    let written = write_data(cx, args, opener.or_else(|| begin_write(cx, &args.file))).await;
+    let written = write_data(cx, args).await;
     let file = wcc(cx, &node).await;
     let four::write::WriteOk { count, committed, verifier } = written.map_err(|status| failed(status, file))?;
     cx.server.metrics.write_bytes.increment(count.into());
@@ -112,13 +101,8 @@ pub async fn write(cx: &mut Context<'_>, args: &WriteArgs) -> Outcome<WriteOk, W
     Ok(WriteOk { file, count, committed, verifier })
 }
 
-async fn write_data(
-    cx: &Context<'_>,
-    args: &WriteArgs,
-    opener: Option<Opener>,
-) -> Result<four::write::WriteOk, Status> {
+async fn write_data(cx: &Context<'_>, args: &WriteArgs) -> Result<four::write::WriteOk, Status> {
     check_write(cx).await?;
-    check_version(cx, opener).await?;
     let (mut data, count) = (args.data.as_bytes().clone(), args.count as usize);
     if data.len() < count {
         return Err(Status::Inval);

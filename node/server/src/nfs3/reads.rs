@@ -11,7 +11,7 @@ use forebay_proto::{
     nfs4::{Attr, Attributes, Bitmap, Stateid, Status, ops as four},
     xdr::Opaque,
 };
-use forebay_vfs::internal::StatelessOpen;
+use forebay_vfs::internal::Stateless;
 
 use super::object::{attributes_of, cached_attributes, check_export, failed, handle, resolve};
 use crate::{
@@ -41,13 +41,7 @@ pub async fn getattr(cx: &mut Context<'_>, file: &FileHandle) -> Outcome<Fattr, 
 /// attributes in those replies.
 async fn revalidate(cx: &Context<'_>, node: &Node) -> Result<(), Status> {
     let Node::File(node) = node else { return Ok(()) };
-    let opener = || (cx.caller.address, node.key());
-    match node.open_statelessly(cx.caller, cx.began).await? {
-        StatelessOpen::Validated => cx.server.stale_opens.refresh(opener, cx.began),
-        StatelessOpen::Stale => {}
-        StatelessOpen::StaleForWriter(given) => cx.server.stale_opens.insert(opener(), given.as_ref().into(), cx.began),
-    }
-    Ok(())
+    ops::stateless::open(cx, node, Stateless::Nfs3).await
 }
 
 /// LOOKUP of an ordinary name; the object becomes the current one.

@@ -7,9 +7,9 @@ use forebay_proto::nfs4::{
     ops::getattr::GetAttrArgs,
 };
 
-use forebay_vfs::{FileAttributes, FileKind, volume::MaxAge};
+use forebay_vfs::{FileAttributes, FileKind, internal::Stateless, volume::MaxAge};
 
-use super::{Context, FastResult, acl, delegations, write_delegation};
+use super::{Context, FastResult, acl, delegations, stateless, write_delegation};
 use crate::files::{ExportObject, Node, attributes, fast_attributes};
 
 /// Rejects write-only attributes, and masks out unsupported ones.
@@ -41,7 +41,7 @@ pub async fn run(cx: &Context<'_>, args: &GetAttrArgs) -> Result<Fattr, Status> 
         Box::pin(node.revalidate_to_mount(cx.caller)).await?;
     }
     if let Some(node) = opened_by_cache(cx, &mask) {
-        Box::pin(node.open_statelessly(cx.caller, cx.began)).await?;
+        Box::pin(stateless::open(cx, node, Stateless::Cache)).await?;
     }
     let mut fattr = encode(cx, &mask).await?;
     if let (true, Ok(node)) = (args.attributes.has_number(ACL), cx.file()) {

@@ -1,10 +1,14 @@
 //! Revalidates a file for a lock of either protocol. The client revalidates its own cache after the grant.
 
+use std::time::Duration;
+
 use forebay_proto::nfs4::Status;
 use forebay_vfs::{internal::LockKind, remote::OpenPin};
 
 use super::{Context, open_pin};
 use crate::{cluster_state::locks::stored_conflict, files::ExportObject, server::Server, state::files::Requested};
+
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Whether this node knows of a conflicting lock.
 pub(crate) fn is_contended(server: &Server, requested: Requested<'_>) -> bool {
@@ -24,8 +28,14 @@ pub(crate) async fn around<T, E: From<Status>>(
     let mut pin = if is_contended { None } else { revalidate(cx, node, is_exclusive).await? };
     let acquired = acquire.await;
     if is_contended && acquired.as_ref().is_ok_and(is_granted) {
-        // The grant cannot be withdrawn, because it may have merged with the lock-owner's earlier locks.
-        pin = revalidate(cx, node, is_exclusive).await.ok().flatten();
+        // The grant cannot be withdrawn, because it may have merged with the lock-owner's earlier locks. So its reply
+        // waits out an outage.
+        pin = loop {
+            match revalidate(cx, node, is_exclusive).await {
+                Err(Status::Delay) => tokio::time::sleep(RETRY_DELAY).await,
+                revalidated => break revalidated.ok().flatten(),
+            }
+        };
     }
     open_pin::attach(cx.server, pin.map(|pin| (node.key(), pin)));
     acquired

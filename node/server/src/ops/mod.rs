@@ -47,6 +47,7 @@ pub mod seek;
 pub mod session;
 pub mod setattr;
 pub mod stateids;
+pub(crate) mod stateless;
 pub mod verify;
 pub mod write;
 pub mod write_delegation;

@@ -17,6 +17,8 @@ use forebay_vfs::{
     volume::{ListLimits, Object},
 };
 
+use forebay_vfs::internal::Stateless;
+
 use super::{Context, OutOfLine, delegations, recalls, write_delegation};
 use crate::{
     files::{
@@ -254,7 +256,8 @@ impl Listing<'_, '_> {
         let (namespace, caller) = (&cx.server.namespace, cx.caller);
         let want_files = !self.mask.is_subset_of(&attributes::FROM_DIRECTORY);
         let detail = match want_files {
-            true if self.mask.has(KNOWS_REMOVED) => Detail::ForCache,
+            true if self.mask.has(KNOWS_REMOVED) => Detail::Stateless(Stateless::Cache),
+            true if cx.session.is_none() => Detail::Stateless(Stateless::Nfs3),
             true => Detail::Objects,
             false => Detail::Names,
         };

@@ -7,7 +7,11 @@ use forebay_proto::nfs4::{
     ops::setattr::{SetAttrArgs, SetAttrReply},
 };
 
-use super::{Context, acl, authorize, break_delegation, delegations, regular, sync_mutated};
+use super::{
+    Context, acl, authorize, break_delegation, delegations, regular,
+    stateless::{self, Change},
+    sync_mutated,
+};
 use crate::files::{ExportObject, Node, attributes};
 
 pub async fn run(cx: &Context<'_>, args: &SetAttrArgs) -> SetAttrReply {
@@ -45,9 +49,10 @@ async fn set_plain(cx: &Context<'_>, node: &ExportObject, fattr: &Fattr, stateid
     let mode = if requested.mode_set_masked.is_some() { node.attributes(cx.caller).await?.mode } else { 0 };
     let set = attributes::to_set(&requested, mode)?;
     let sized = set.size.is_some();
-    if sized {
+    if let Some(size) = set.size {
         regular(node)?;
         authorize(cx, node, stateid, open::ACCESS_WRITE).await?;
+        stateless::check(cx, node, Change::Resize(size)).await?;
     }
     let _guard = break_delegation::begin(cx, node).await?;
     // Resizing was authorized above. The mode may have changed since the open, and is not checked again.

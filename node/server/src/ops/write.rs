@@ -9,6 +9,7 @@ use super::{
     Context, authorize, break_delegation,
     commit::{combine_verifiers, local_verifier},
     regular,
+    stateless::{self, Change},
 };
 
 pub async fn run(cx: &Context<'_>, args: WriteArgs) -> Result<WriteOk, Status> {
@@ -23,6 +24,7 @@ pub async fn run(cx: &Context<'_>, args: WriteArgs) -> Result<WriteOk, Status> {
     if args.data.is_empty() {
         return Ok(WriteOk { count: 0, committed: args.stable, verifier });
     }
+    stateless::check(cx, node, Change::Write { offset: args.offset, data: &args.data }).await?;
     let _guard = break_delegation::begin_without_open(cx, node, &args.stateid).await?;
     let stable = args.stable != StableHow::Unstable;
     let data = args.data.as_bytes().clone();

@@ -93,9 +93,17 @@ struct Held {
     holders: BTreeSet<Holder>,
     /// A holder was added since the last review, so this node's replica of the metadata store may not show it yet.
     is_new: bool,
+    /// The number of consecutive reviews that have found no effective pin.
+    reviews_without_pin: u64,
 }
 
 impl Held {
+    /// Counts a review. Returns whether it should try again to pin the file, which some sources never allow.
+    fn is_pin_due(&mut self) -> bool {
+        self.reviews_without_pin = if self.lacks_pin() { self.reviews_without_pin + 1 } else { 0 };
+        self.reviews_without_pin > 1 && self.reviews_without_pin.is_power_of_two()
+    }
+
     fn lacks_pin(&self) -> bool {
         self.pin.as_ref().is_none_or(|pin| !pin.holds())
     }
@@ -109,6 +117,7 @@ pub(crate) struct Hold {
     pub(crate) pin: Option<SharedPin>,
     pub(crate) holders: Vec<Holder>,
     pub(crate) is_new: bool,
+    pub(crate) is_pin_due: bool,
 }
 
 /// Dropping a pin may wait for the disk, so no method drops one under the lock.
@@ -162,17 +171,24 @@ impl Holds {
         };
     }
 
-    /// Ends the hold of an open that is closed. An open-owner that opens the file again after a migration gets a new
-    /// stateid, and closes only that one.
+    /// Ends the holds of an open-owner that closes a file. Each time that it opens the file again after a migration it gets
+    /// a new stateid, and it closes only the last.
     pub(crate) fn close(&self, file: StateKey, client: ClientId, stateid: [u8; 12], open_owner: &[u8]) {
-        // The open-owner of an imported stateid is unknown, and is the stateid itself.
-        if open_owner == stateid {
-            self.closed.insert((client.0, stateid), ());
-        }
-        let digest = xxh3_64(open_owner);
-        self.release(file, |holder| {
-            matches!(holder, Holder::Open { client: of, other, owner } if of == client.0 && (other == stateid || owner == digest))
-        });
+        let of_client = |holder: &Holder| match *holder {
+            Holder::Open { client: of, other, owner } if of == client.0 => Some((other, owner)),
+            _ => None,
+        };
+        let opens: Vec<_> =
+            self.files.lock().get(&file).into_iter().flat_map(|held| &held.holders).filter_map(of_client).collect();
+        // The open-owner of an imported stateid is unknown here, and is the stateid itself. A holder may know it.
+        let known = opens.iter().filter(|(other, _)| *other == stateid).map(|(_, owner)| *owner);
+        let owners: Vec<_> = known.chain([xxh3_64(open_owner)]).collect();
+        let mut ended: Vec<_> =
+            opens.iter().filter(|(_, owner)| owners.contains(owner)).map(|(other, _)| *other).collect();
+        ended.extend((open_owner == stateid).then_some(stateid));
+        // An imported open that stays in this node's table must not become a hold again.
+        ended.iter().for_each(|other| self.closed.insert((client.0, *other), ()));
+        self.release(file, |holder| of_client(&holder).is_some_and(|(other, _)| ended.contains(&other)));
     }
 
     /// Removes the holders that `is_ended` selects, and the file with its last one.
@@ -194,6 +210,7 @@ impl Holds {
             pin: held.pin.clone(),
             holders: held.holders.iter().copied().collect(),
             is_new: std::mem::take(&mut held.is_new),
+            is_pin_due: held.is_pin_due(),
         };
         self.files.lock().iter_mut().map(hold).collect()
     }
@@ -215,6 +232,24 @@ mod tests {
         assert!(holds.lacks_pin(FILE), "another client's CLOSE ends nothing");
         holds.close(FILE, CLIENT, [3; 12], b"ann");
         assert!(holds.is_empty());
+    }
+
+    #[test]
+    fn close_after_two_migrations_ends_the_holds_of_all_earlier_stateids() {
+        let holds = Holds::default();
+        let imported = Holder::open(CLIENT, [1; 12], &[1; 12]);
+        holds.add(FILE, None, [Holder::open(CLIENT, [1; 12], b"ann"), imported, Holder::open(CLIENT, [2; 12], b"ann")]);
+        holds.close(FILE, CLIENT, [2; 12], &[2; 12]);
+        holds.add(FILE, None, [imported]);
+        assert!(holds.is_empty());
+    }
+
+    #[test]
+    fn missing_pin_is_requested_again_at_growing_intervals() {
+        let holds = Holds::default();
+        holds.add(FILE, None, [Holder::Hosts]);
+        let due: Vec<_> = (1..=20).filter(|_| holds.review()[0].is_pin_due).collect();
+        assert_eq!(due, [2, 4, 8, 16]);
     }
 
     #[test]

@@ -1,15 +1,16 @@
-//! The files whose attributes NFSv3 clients have received while the source was down.
+//! The files whose attributes clients without an OPEN have received while the source was down.
 //!
-//! NFSv3 does not say whether a file is opened for writing, so such an open cannot be refused. An append would go to the
-//! stale size. The write is checked instead, once the source is back.
+//! Neither NFSv3 nor another cache says whether a file is opened for writing, so such an open cannot be refused. An append
+//! would go to the stale size. The write is checked instead, once the source is back.
 
 use std::{
     net::IpAddr,
+    ops::Range,
     sync::atomic::{AtomicBool, Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
-use forebay_vfs::{FileAttributes, Time};
+use forebay_vfs::internal::DataVersion;
 use quick_cache::sync::Cache;
 
 use super::StateKey;
@@ -17,116 +18,132 @@ use super::StateKey;
 /// The least recently used opens beyond this many are forgotten.
 const OPENS_MAX: usize = 256 << 10;
 
-/// A write that has not been retried for this long has failed.
-const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(120);
+/// A write that a client has buffered, or must retry, arrives within this time.
+const WRITE_DELAY_MAX: Duration = Duration::from_secs(120);
 /// The writes that were queued behind a refused one arrive within this time. Linux retries a delayed call after 5 s.
 const REFUSAL_PERIOD: Duration = Duration::from_secs(10);
 
 /// A client's address and a file.
 pub(crate) type Opener = (IpAddr, StateKey);
 
-/// What shows that a file has other data. A rename, link or chmod changes neither.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Version {
-    size: u64,
-    modified: Time,
-}
-
-impl From<&FileAttributes> for Version {
-    fn from(attributes: &FileAttributes) -> Self {
-        Self { size: attributes.size, modified: attributes.modified }
-    }
-}
-
 #[derive(Clone, Copy, Debug)]
-struct StaleOpen {
-    given: Version,
-    /// When a write began that has not been checked yet.
-    written_at: Option<Instant>,
-    /// When the first write was refused.
-    refused_at: Option<Instant>,
-    /// The client has received current attributes since then.
-    is_refreshed: bool,
+enum Phase {
+    /// The client has no current attributes. It may have sent a write that is waiting for the source.
+    Stale { written_at: Option<Instant> },
+    /// It has since learnt that the file is longer, but may have buffered an append before.
+    Grown { size: u64, at: Instant },
+    /// A write was refused. `is_refreshed`: the client has received current attributes since.
+    Refused { at: Instant, is_refreshed: bool },
 }
 
-impl StaleOpen {
-    /// Whether a write is waiting for the source, so that newer attributes come too late for it.
-    fn is_written(&self, now: Instant) -> bool {
-        self.written_at.is_some_and(|at| now.saturating_duration_since(at) < RETRY_INTERVAL_MAX)
+impl Phase {
+    /// Whether newer attributes come too late for a write.
+    fn is_written(self, now: Instant) -> bool {
+        matches!(self, Self::Stale { written_at: Some(at) } if now < at + WRITE_DELAY_MAX)
     }
+}
+
+/// Whether a write may be executed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Admit,
+    Refuse,
+    /// Only if it leaves these bytes as they are, should it reach the first. They are what the stale size had omitted.
+    Preserve(Range<u64>),
 }
 
 #[derive(Debug)]
 pub(crate) struct StaleOpens {
     /// Saves all lookups until the first outage.
     is_used: AtomicBool,
-    opens: Cache<Opener, StaleOpen>,
-    /// The stale versions with which the source has returned. Later changes are concurrent writes, as on any mount.
-    confirmed: Cache<StateKey, Version>,
+    opens: Cache<Opener, (DataVersion, Phase)>,
+    /// The version of each such file before the first write after the outage; `None` until then. Later changes are
+    /// concurrent writes, as on any mount.
+    returned: Cache<StateKey, Option<DataVersion>>,
 }
 
 impl Default for StaleOpens {
     fn default() -> Self {
-        Self { is_used: AtomicBool::new(false), opens: Cache::new(OPENS_MAX), confirmed: Cache::new(OPENS_MAX) }
+        Self { is_used: AtomicBool::new(false), opens: Cache::new(OPENS_MAX), returned: Cache::new(OPENS_MAX) }
     }
 }
 
 impl StaleOpens {
-    fn get(&self, opener: impl FnOnce() -> Option<Opener>) -> Option<(Opener, StaleOpen)> {
-        let opener = self.is_used.load(Relaxed).then(opener)??;
-        let open = self.opens.get(&opener)?;
-        if self.confirmed.get(&opener.1) == Some(open.given) {
+    /// Whether any client has received stale attributes. If not, no other method needs to be called.
+    #[inline]
+    pub(crate) fn is_used(&self) -> bool {
+        self.is_used.load(Relaxed)
+    }
+
+    fn get(&self, opener: Opener, now: Instant) -> Option<(DataVersion, Phase)> {
+        let (given, phase) = self.opens.get(&opener)?;
+        let is_over = match phase {
+            Phase::Stale { .. } => false,
+            Phase::Grown { at, .. } => now >= at + WRITE_DELAY_MAX,
+            Phase::Refused { at, is_refreshed } => is_refreshed && now >= at + REFUSAL_PERIOD,
+        };
+        if is_over || self.returned.get(&opener.1) == Some(Some(given)) {
             self.forget(opener);
             return None;
         }
-        Some((opener, open))
+        Some((given, phase))
     }
 
     /// Records that a client has received stale attributes.
-    pub(crate) fn insert(&self, opener: Opener, given: Version, now: Instant) {
+    pub(crate) fn insert(&self, opener: Opener, given: DataVersion, now: Instant) {
         self.is_used.store(true, Relaxed);
-
-        if self.get(|| Some(opener)).is_none_or(|(_, open)| !open.is_written(now)) {
-            self.confirmed.remove_if(&opener.1, |version| *version == given);
-            self.opens.insert(opener, StaleOpen { given, written_at: None, refused_at: None, is_refreshed: false });
+        if self.get(opener, now).is_none_or(|(_, phase)| !phase.is_written(now)) {
+            self.returned.insert(opener.1, None);
+            self.opens.insert(opener, (given, Phase::Stale { written_at: None }));
         }
     }
 
-    /// Records that a client has received current attributes.
-    pub(crate) fn refresh(&self, opener: impl FnOnce() -> Opener, now: Instant) {
-        match self.get(|| Some(opener())) {
-            Some((opener, open)) if open.refused_at.is_some() => {
-                self.opens.insert(opener, StaleOpen { is_refreshed: true, ..open })
-            }
-            Some((opener, open)) if !open.is_written(now) => self.forget(opener),
-            _ => {}
+    /// Records that a client has received current attributes with this size.
+    pub(crate) fn refresh(&self, opener: Opener, size: u64, now: Instant) {
+        let Some((given, phase)) = self.get(opener, now) else { return };
+        let next = match phase {
+            Phase::Refused { at, .. } => Phase::Refused { at, is_refreshed: true },
+            Phase::Grown { .. } => return,
+            Phase::Stale { .. } if phase.is_written(now) => return,
+            Phase::Stale { .. } if size > given.size => Phase::Grown { size, at: now },
+            Phase::Stale { .. } => return self.forget(opener),
+        };
+        self.opens.insert(opener, (given, next));
+    }
+
+    /// Records a write before it waits for the source.
+    pub(crate) fn begin_write(&self, opener: Opener, now: Instant) {
+        if let Some((given, Phase::Stale { .. })) = self.get(opener, now) {
+            self.opens.insert(opener, (given, Phase::Stale { written_at: Some(now) }));
         }
     }
 
-    /// Records a write. Returns its opener if it needs [`StaleOpens::admits_write`].
-    pub(crate) fn begin_write(&self, opener: impl FnOnce() -> Option<Opener>, now: Instant) -> Option<Opener> {
-        let (opener, open) = self.get(opener)?;
-        if open.is_refreshed && open.refused_at.is_some_and(|at| now >= at + REFUSAL_PERIOD) {
-            self.forget(opener);
-            return None;
-        }
-        self.opens.insert(opener, StaleOpen { written_at: Some(now), ..open });
-        Some(opener)
+    /// Whether any client's write of this file must be preceded by [`StaleOpens::settle`].
+    pub(crate) fn is_unsettled(&self, file: StateKey) -> bool {
+        self.returned.get(&file) == Some(None)
     }
 
-    /// Whether the source has returned with the version that the client was given. If not, its writes fail until it has
-    /// received current attributes, and at least for [`REFUSAL_PERIOD`].
-    pub(crate) fn admits_write(&self, opener: Opener, at_source: Version, now: Instant) -> bool {
-        let Some((_, open)) = self.get(|| Some(opener)) else { return true };
-        let is_same = open.given == at_source;
-        if is_same {
-            self.confirmed.insert(opener.1, open.given);
-            self.forget(opener);
-        } else {
-            self.opens
-                .insert(opener, StaleOpen { written_at: None, refused_at: open.refused_at.or(Some(now)), ..open });
+    /// Records the version with which the source has returned, unless a concurrent write has done so.
+    pub(crate) fn settle(&self, file: StateKey, at_source: DataVersion) {
+        if self.is_unsettled(file) {
+            self.returned.insert(file, Some(at_source));
         }
-        is_same
+    }
+
+    /// Decides on a write of a settled file.
+    pub(crate) fn verdict(&self, opener: Opener, now: Instant) -> Verdict {
+        match self.get(opener, now) {
+            None => Verdict::Admit,
+            Some((given, Phase::Grown { size, .. })) => Verdict::Preserve(given.size..size),
+            Some(_) => Verdict::Refuse,
+        }
+    }
+
+    /// Makes a client's writes fail until it has received current attributes, and at least for [`REFUSAL_PERIOD`].
+    pub(crate) fn refuse(&self, opener: Opener, now: Instant) {
+        if let Some((given, Phase::Stale { .. } | Phase::Grown { .. })) = self.get(opener, now) {
+            self.opens.insert(opener, (given, Phase::Refused { at: now, is_refreshed: false }));
+        }
     }
 
     pub(crate) fn forget(&self, opener: Opener) {
@@ -136,33 +153,49 @@ impl StaleOpens {
 
 #[cfg(test)]
 mod tests {
+    use forebay_vfs::Time;
+
     use super::*;
 
-    const GIVEN: Version = Version { size: 1, modified: Time { seconds: 1, nanoseconds: 0 } };
-    const LATER: Version = Version { size: 2, ..GIVEN };
+    const FILE: StateKey = StateKey(1);
+    const GIVEN: DataVersion = DataVersion { size: 1, modified: Time { seconds: 1, nanoseconds: 0 } };
+    const LATER: DataVersion = DataVersion { size: 2, ..GIVEN };
 
     fn opener(host: u8) -> Opener {
-        ([127, 0, 0, host].into(), StateKey(1))
+        ([127, 0, 0, host].into(), FILE)
     }
 
     #[test]
     fn first_write_after_an_outage_does_not_fail_those_of_other_clients() {
         let (opens, now) = (StaleOpens::default(), Instant::now());
         opens.insert(opener(1), GIVEN, now);
-        opens.insert(opener(2), GIVEN, now);
-        assert!(opens.admits_write(opener(1), GIVEN, now) && opens.admits_write(opener(2), LATER, now));
-        opens.insert(opener(2), GIVEN, now);
-        assert!(!opens.admits_write(opener(2), LATER, now), "another outage");
+        opens.settle(FILE, GIVEN);
+        opens.settle(FILE, LATER);
+        assert_eq!(opens.verdict(opener(1), now), Verdict::Admit);
+        opens.insert(opener(1), GIVEN, now);
+        opens.settle(FILE, LATER);
+        assert_eq!(opens.verdict(opener(1), now), Verdict::Refuse, "another outage");
     }
 
     #[test]
     fn current_attributes_end_the_check_unless_a_write_is_waiting() {
-        for (pause, is_admitted) in [(Duration::ZERO, false), (RETRY_INTERVAL_MAX, true)] {
+        for (pause, verdict) in [(Duration::ZERO, Verdict::Refuse), (WRITE_DELAY_MAX, Verdict::Admit)] {
             let (opens, now) = (StaleOpens::default(), Instant::now());
             opens.insert(opener(1), GIVEN, now);
-            opens.begin_write(|| Some(opener(1)), now);
-            opens.refresh(|| opener(1), now + pause);
-            assert_eq!(opens.admits_write(opener(1), LATER, now), is_admitted);
+            opens.begin_write(opener(1), now);
+            opens.refresh(opener(1), GIVEN.size, now + pause);
+            opens.settle(FILE, LATER);
+            assert_eq!(opens.verdict(opener(1), now + pause), verdict);
         }
+    }
+
+    #[test]
+    fn bytes_beyond_the_stale_size_are_protected_while_an_append_may_be_buffered() {
+        let (opens, now) = (StaleOpens::default(), Instant::now());
+        opens.insert(opener(1), GIVEN, now);
+        opens.refresh(opener(1), LATER.size, now);
+        opens.settle(FILE, LATER);
+        assert_eq!(opens.verdict(opener(1), now), Verdict::Preserve(1..2));
+        assert_eq!(opens.verdict(opener(1), now + WRITE_DELAY_MAX), Verdict::Admit);
     }
 }

@@ -204,12 +204,7 @@ async fn nfs3_write_after_stale_attributes_fails_if_the_source_returns_with_anot
         let (client, root) = version3(&running).await;
         let file = client.find(&root, "file").await;
         let size = async || client.call::<nfs3::GetAttr>(file.clone()).await.unwrap().size;
-        let append = async |offset| {
-            let (data, stable) = (Opaque::new("!").unwrap(), nfs3::StableHow::FileSync);
-            let written =
-                client.call::<nfs3::Write>(nfs3::WriteArgs { file: file.clone(), offset, count: 1, stable, data });
-            written.await.err().map(|failed| failed.status)
-        };
+        let append = async |offset| write3(&client, &file, offset, "!").await;
         running.upstreams[0].down.store(true, Relaxed);
         if is_changed {
             lab.files().put("file", "one two");
@@ -255,4 +250,129 @@ async fn open_file_can_be_locked_after_the_source_has_removed_it() {
             Status::Ok
         );
     }
+}
+
+async fn write3(client: &Client, file: &nfs3::FileHandle, offset: u64, text: &'static str) -> Option<nfs3::Status> {
+    let (data, stable, count) = (Opaque::new(text).unwrap(), nfs3::StableHow::FileSync, text.len() as u32);
+    let written = client.call::<nfs3::Write>(nfs3::WriteArgs { file: file.clone(), offset, count, stable, data });
+    written.await.err().map(|failed| failed.status)
+}
+
+#[apply(in_virtual_time)]
+async fn append_that_was_buffered_during_an_outage_fails_and_a_later_one_succeeds() {
+    for (offset, text, error, content) in [
+        (3, "!", Some(nfs3::Status::Stale), "one two"),
+        (0, "one and more", Some(nfs3::Status::Stale), "one two"),
+        (7, "!", None, "one two!"),
+        (0, "one two!", None, "one two!"),
+    ] {
+        let (lab, running) = start(DEFAULT, RW).await;
+        let (client, root) = version3(&running).await;
+        let file = client.find(&root, "file").await;
+        lab.files().put("file", "one two");
+        for (is_down, size) in [(true, 3), (false, 7)] {
+            running.upstreams[0].down.store(is_down, Relaxed);
+            sleep(A_WHILE).await;
+            assert_eq!(client.call::<nfs3::GetAttr>(file.clone()).await.unwrap().size, size);
+        }
+        assert_eq!(write3(&client, &file, offset, text).await, error, "{text} at {offset}");
+        assert_eq!(lab.files().get("file"), content);
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn other_clients_write_after_an_outage_does_not_count_as_another_version() {
+    let (lab, running) = start(DEFAULT, RW).await;
+    let (client, root) = version3(&running).await;
+    let file = client.find(&root, "file").await;
+    let other = Client::connect_from(Some([127, 0, 0, 2].into()), running.address, credential(0)).await;
+    running.upstreams[0].down.store(true, Relaxed);
+    sleep(A_WHILE).await;
+    client.call::<nfs3::GetAttr>(file.clone()).await.unwrap();
+    running.upstreams[0].down.store(false, Relaxed);
+    assert_eq!((write3(&other, &file, 0, "O").await, write3(&client, &file, 2, "E").await), (None, None));
+    assert_eq!(lab.files().get("file"), "OnE");
+}
+
+#[apply(in_virtual_time)]
+async fn write_of_another_cache_after_stale_attributes_fails_if_the_source_returns_with_another_version() {
+    let (lab, running) = start(DEFAULT, RW).await;
+    let cache = running.client("a").await;
+    size_of(&cache, "data/file").await;
+    running.upstreams[0].down.store(true, Relaxed);
+    lab.files().put("file", "one two");
+    sleep(A_WHILE).await;
+    done(&cache, at_then("data/file", [getattr(&[Attr::Size, KNOWS_REMOVED])])).await;
+    running.upstreams[0].down.store(false, Relaxed);
+    assert_eq!(status(&cache, at_then("data/file", [write(Stateid::ANONYMOUS, 3, "!")])).await, Status::Stale);
+    assert_eq!(lab.files().get("file"), "one two");
+}
+
+#[apply(in_virtual_time)]
+async fn another_cache_gets_current_attributes_for_all_its_users_under_read_mostly() {
+    for (read_only, size) in [(RW, 7), (RO, 3)] {
+        for is_listing in [false, true] {
+            let (lab, running) = start(READ_MOSTLY, read_only).await;
+            lab.files().chmod("shot/out/frame", 0o644);
+            sleep(Duration::from_secs(3)).await;
+            let (cache, mask) = (running.client_as("a", 4321).await, [Attr::Size, KNOWS_REMOVED]);
+            let look = async || {
+                let fattr = if is_listing {
+                    let listed = done(&cache, at_then("data/shot/out", [readdir(0, [0; 8], 9000, &mask)])).await;
+                    value!(listed, ReadDir).entries[0].attributes.clone()
+                } else {
+                    let replies = done(&cache, at_then("data/shot/out/frame", [getattr(&mask)])).await;
+                    value!(replies, GetAttr).clone()
+                };
+                Attributes::from_fattr(&fattr).unwrap().size
+            };
+            done(&cache, at_then("data/shot/out/frame", [read(Stateid::ANONYMOUS, 0, 9)])).await;
+            look().await;
+            lab.files().put("shot/out/frame", "one two");
+            sleep(A_WHILE).await;
+            assert_eq!(look().await, Some(size), "read-only: {read_only}, listing: {is_listing}");
+        }
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn nfs3_writer_lists_current_attributes_under_read_mostly() {
+    for (read_only, size) in [(RW, 7), (RO, 3)] {
+        let (lab, running) = start(READ_MOSTLY, read_only).await;
+        let (client, root) = version3(&running).await;
+        let directory = client.find(&root, "shot/out").await;
+        let list = async || {
+            let (directory, verifier) = (directory.clone(), [0; 8]);
+            let args = nfs3::ReadDirPlusArgs { directory, cookie: 0, verifier, directory_count: 9000, max_count: 9000 };
+            client.call::<nfs3::ReadDirPlus>(args).await.unwrap().entries.0.last().unwrap().attributes.unwrap().size
+        };
+        list().await;
+        lab.files().put("shot/out/frame", "one two");
+        sleep(A_WHILE).await;
+        assert_eq!(list().await, size, "read-only: {read_only}");
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn lock_of_an_expired_client_is_not_passed_on_before_the_source_returns() {
+    let (lab, running) = start(DEFAULT, RW).await;
+    let (dead, client) = (running.client("a").await, running.client("b").await);
+    let locking = |stateid| at_then("data/file", [lock(stateid, "p", LockType::Write, 0, 1)]);
+    done(&dead, locking(opened(&dead, "file", BOTH).await)).await;
+    let stateid = opened(&client, "file", BOTH).await;
+    for _ in 0..10 {
+        sleep(Duration::from_secs(20)).await;
+        size_of(&client, "data/file").await;
+    }
+    running.upstreams[0].down.store(true, Relaxed);
+    lab.files().put("file", "one two");
+    let outage = async {
+        sleep(Duration::from_secs(2)).await;
+        running.upstreams[0].down.store(false, Relaxed);
+    };
+    let locked = async {
+        done(&client, locking(stateid)).await;
+        size_of(&client, "data/file").await
+    };
+    assert_eq!(tokio::join!(locked, outage).0, Some(7));
 }

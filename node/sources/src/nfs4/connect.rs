@@ -104,8 +104,21 @@ pub(super) async fn dial_with(
 /// Returns whether it has succeeded.
 pub(super) async fn send_final(engine: &Engine, session: &Session, op: Op) -> bool {
     let Some(link) = session.links().into_iter().next() else { return false };
-    let sent = call_sessionless(engine, &link, session.minor_version, op).await;
+    let sent = release(engine, &link, session.minor_version, op).await;
     sent.inspect_err(|error| tracing::debug!(%error, "cannot release state at the source")).is_ok()
+}
+
+/// Sends an operation that releases state, and again while the source is executing a call that uses that state.
+async fn release(engine: &Engine, link: &Link, minor_version: u32, op: Op) -> Result<(), ConnectError> {
+    let start = Instant::now();
+    loop {
+        match call_sessionless(engine, link, minor_version, op.clone()).await {
+            Err(ConnectError::Status { status: Status::Delay, .. }) if start.elapsed() < DESTROY_TIMEOUT => {
+                sleep(RECONNECT_DELAY_MIN).await;
+            }
+            done => return done.map(drop),
+        }
+    }
 }
 
 /// Connects and creates a session that is ready for use.
@@ -215,21 +228,10 @@ async fn destroy_old_session(
     let destroy = async {
         let bind = BindConnArgs { session, direction: ChannelFromClient::Fore, use_rdma: false };
         call_sessionless(engine, link, minor_version, Op::BindConnToSession(bind)).await?;
-        let start = Instant::now();
-        loop {
-            match call_sessionless(engine, link, minor_version, Op::DestroySession(DestroySessionArgs { session }))
-                .await
-            {
-                // The source is still executing a call of that session.
-                Err(ConnectError::Status { status: Status::Delay, .. }) if start.elapsed() < DESTROY_TIMEOUT => {
-                    sleep(RECONNECT_DELAY_MIN).await;
-                }
-                done => return done,
-            }
-        }
+        release(engine, link, minor_version, Op::DestroySession(DestroySessionArgs { session })).await
     };
     match destroy.await {
-        Ok(_) | Err(ConnectError::Status { .. }) => Ok(()),
+        Ok(()) | Err(ConnectError::Status { .. }) => Ok(()),
         Err(error) => Err(error),
     }
 }

@@ -408,3 +408,65 @@ async fn nodes_share_one_revalidation_a_second_for_writers() {
     round().await;
     assert_eq!(round().await, [("lookup_attributes", 2)].into(), "the directory and the file");
 }
+
+#[apply(in_virtual_time)]
+async fn nodes_share_revalidations_however_slow_the_source() {
+    let cluster = start(3, Policy::preset(Consistency::CloseToOpen)).await;
+    cluster.files.put("file", b"one");
+    let round = async || {
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        let opens = cluster.members.values().map(async |member| {
+            let (volume, root) = (volume(member), member.root.clone() as _);
+            volume.attributes(&superuser(), &root).await.unwrap();
+        });
+        futures_util::future::join_all(opens).await;
+        cluster.upstream.take_calls()
+    };
+    round().await;
+    cluster.upstream.delay_us.store(1_200_000, Ordering::Relaxed);
+    assert_eq!(round().await, [("lookup_attributes", 1)].into());
+}
+
+#[apply(in_virtual_time)]
+async fn owners_copy_of_a_small_file_gives_nfs3_readers_the_attribute_timeout() {
+    let cluster = read_mostly(3).await;
+    cluster.files.put("file", b"some data");
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    let mut files = Vec::new();
+    for member in cluster.members.values() {
+        let file = walk(member, "file").await.unwrap();
+        let key = forebay_vfs::volume::downcast::<forebay_cache::CachedFile>(&*file).unwrap().cluster_key();
+        if member.coherence.ring().unwrap().file_owner(key) == member.id {
+            cat(member, &file).await.unwrap();
+        }
+        files.push((member, file));
+    }
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    cluster.upstream.take_calls();
+    for (member, file) in &files {
+        volume(member).revalidate_for_stateless_open(&superuser(), file).await.unwrap();
+    }
+    assert_eq!(cluster.upstream.take_calls(), [].into());
+}
+
+#[apply(in_virtual_time)]
+async fn sole_writer_keeps_the_timeouts_of_readers() {
+    for nodes in NODES {
+        let cluster = read_mostly(nodes).await;
+        cluster.files.put("file", b"one");
+        cluster.members.values().for_each(|member| forebay_cache::internal::set_sole_writer(&member.cached, true));
+        let round = async || {
+            tokio::time::sleep(Duration::from_secs(3)).await;
+            for member in cluster.members.values() {
+                let writer = volume(member).view(Client::Writer);
+                let file = writer.lookup(&superuser(), &(member.root.clone() as _), b"file").await.unwrap();
+                writer.revalidate_for_stateless_open(&superuser(), &file).await.unwrap();
+                cat(member, &file).await.unwrap();
+            }
+            cluster.upstream.take_calls()
+        };
+        round().await;
+        round().await;
+        assert_eq!(round().await, [].into(), "{nodes} nodes");
+    }
+}

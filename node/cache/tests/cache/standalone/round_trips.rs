@@ -120,3 +120,25 @@ async fn each_append_costs_a_revalidation_and_a_write_under_read_mostly() {
     }
     assert_eq!(upstream.take_calls(), [("lookup_attributes", 19), ("write", 19)].into());
 }
+
+#[apply(in_virtual_time)]
+async fn cached_name_in_a_directory_that_has_changed_costs_a_revalidation_and_a_lookup() {
+    let bench = bench(Consistency::CloseToOpen).await;
+    bench.files.put("new", "");
+    sleep(Duration::from_secs(3)).await;
+    bench.lookup("1").await.unwrap();
+    assert_eq!(bench.upstream.take_calls(), [("lookup", 1), ("lookup_attributes", 1)].into());
+}
+
+#[apply(in_virtual_time)]
+async fn refresh_expires_permissions() {
+    let (bench, user) = (bench(Consistency::Scratch).await, forebay_fixtures::user(1000));
+    bench.cached.access(&user, &bench.root).await.unwrap();
+    *bench.upstream.locked_out_uid.lock().unwrap() = Some(1000);
+    sleep(Duration::from_secs(1)).await;
+    bench.cached.access(&user, &bench.root).await.unwrap();
+    bench.cached.expire_metadata();
+    // Another user's revalidation finds the attributes unchanged.
+    bench.cached.attributes(&superuser(), &bench.root).await.unwrap();
+    assert_eq!(bench.cached.access(&user, &bench.root).await, Err(SourceError::Errno(libc::EACCES)));
+}
