@@ -249,10 +249,13 @@ class _Asset(_Author):
     def _publish_and_hold(self, holder: str) -> None:
         random = self._random
         self._add(random.choice([holder, self._client()]), random.choice(["read"] * 3 + ["head"]), "$F")
+        # Under `read-mostly`, an open of a small file may get an earlier version, which is whole only in one READ.
+        may_overwrite = not self._is_read_mostly or self._size > MAX_SMALL_FILE_BYTES
         if random.random() < 0.3:
             self._size = random.choice(ASSET_SIZES)
         source = f"$D/{self._next_tag()}-{self._size}"
-        commands = [f'cat {source} >"./$F"'] * 2 + [f'cat {source} >next; mv next "./$F"']
+        replace = f'cat {source} >next; mv next "./$F"'
+        commands = [f'cat {source} >"./$F"' if may_overwrite else replace] * 2 + [replace]
         self._add(FILER, "sh", random.choice(commands))
         self._is_locked = holder == "old-3" and random.random() < 0.5
         if self._is_locked:
