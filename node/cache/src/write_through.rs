@@ -429,6 +429,8 @@ impl CachedSource {
         self.before_unlink(replaced.as_deref());
         let moved = self.cached_object(from, old);
         let is_proven = self.has_current_dentries(from) && !from.state().may_hide_change();
+        // A ctime does not show that the name was given to another file in the same tick.
+        let may_be_outdated = self.context.is_nfs3 && !from.state().version.is_stable();
         let same_directory = Arc::ptr_eq(from, to);
         let from_mutation = Mutation::begin(self, from);
         let to_mutation = (!same_directory).then(|| Mutation::begin(self, to));
@@ -442,7 +444,8 @@ impl CachedSource {
         };
         let (from_change, to_change) = renamed.directories;
         // The cached dentries say what was moved, and over what, only if neither directory had changed at the source.
-        let are_unchanged = from_change.atomic
+        let are_unchanged = !may_be_outdated
+            && from_change.atomic
             && to_change.atomic
             && from_mutation.is_only_change(&from_change)
             && to_mutation.as_ref().is_none_or(|it| it.is_only_change(&to_change));

@@ -142,3 +142,22 @@ async fn refresh_expires_permissions() {
     bench.cached.attributes(&superuser(), &bench.root).await.unwrap();
     assert_eq!(bench.cached.access(&user, &bench.root).await, Err(SourceError::Errno(libc::EACCES)));
 }
+
+#[apply(in_virtual_time)]
+async fn rename_moves_a_dentry_unless_a_ctime_may_hide_its_replacement() {
+    for (url, is_settled, is_moved) in
+        [("nfs://filer/x", false, true), ("nfs3://filer/x", true, true), ("nfs3://filer/x", false, false)]
+    {
+        let bench = Bench::with_url(url, forebay_cache::CachedOptions::default()).await;
+        bench.files.put("old", "");
+        sleep(Duration::from_millis(if is_settled { 70_000 } else { 1_100 })).await;
+        bench.cached.access(&superuser(), &bench.root).await.unwrap();
+        bench.lookup("old").await.unwrap();
+        bench.cached.rename(&superuser(), (&bench.root, b"old"), (&bench.root, b"new"), None).await.unwrap();
+        assert_eq!(
+            bench.cached.lookup_now(&superuser(), &bench.root, b"new").is_some(),
+            is_moved,
+            "{url}, settled: {is_settled}"
+        );
+    }
+}
