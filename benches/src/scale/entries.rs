@@ -156,13 +156,13 @@ async fn measure(files: u64) -> Result<Results> {
 /// Creates an empty cache of a synthetic source with this many directories. Returns it and its root.
 async fn empty_cache(directories: u64) -> Result<(Arc<CachedSource>, Arc<CachedFile>)> {
     let hour = Duration::from_secs(3600);
-    // As with `actimeo=1h`, so that no entry expires while the cache fills.
+    // As with `policy=read-mostly,ro,actimeo=1h`, so that no entry expires while the cache fills.
     let policy = Policy {
         acregmin: hour,
         acregmax: hour,
         acdirmin: hour,
         acdirmax: hour,
-        ..Policy::preset(Consistency::CloseToOpen)
+        ..Policy::preset(Consistency::Scratch)
     };
     let metadata_bytes = (directories + 1) * (FILES + 1) * BUDGET_BYTES;
     let options = CachedOptions { policy, metadata_bytes, ..CachedOptions::default() };

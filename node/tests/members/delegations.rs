@@ -17,8 +17,17 @@ use crate::{
 const FILES: usize = 12;
 
 pub fn three_nodes() -> Farm {
+    three_nodes_with("no_root_squash,policy=read-mostly,delegations=on")
+}
+
+/// Otherwise a client gets no read delegation for a file that it may modify.
+fn three_nodes_of_sole_writer() -> Farm {
+    three_nodes_with("no_root_squash,policy=read-mostly,delegations=on,source_writers=none")
+}
+
+fn three_nodes_with(options: &'static str) -> Farm {
     let mut farm = Farm::new(3);
-    farm.options = "no_root_squash,policy=read-mostly,delegations=on";
+    farm.options = options;
     (0..3).for_each(|node| farm.start(node));
     farm.wait_for_ring();
     farm.wait_for_voters();
@@ -71,7 +80,7 @@ fn recalled(holder: &mut Holder) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mutation_at_any_node_waits_for_delegation_return() {
-    let farm = three_nodes();
+    let farm = three_nodes_of_sole_writer();
     let (mut holder, stateids) = holder(&farm).await;
     let others = [farm.client(0, "a").await, farm.client(1, "b").await, farm.client(2, "c").await];
     let mut longest = Duration::ZERO;
@@ -94,7 +103,7 @@ async fn mutation_at_any_node_waits_for_delegation_return() {
 /// failover.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mutation_waits_for_delegation_holder_whose_home_node_failed() {
-    let mut farm = three_nodes();
+    let mut farm = three_nodes_of_sole_writer();
     let (holder, stateids) = holder(&farm).await;
     let (clientid, sequence) = (holder.session.clientid, holder.session.sequence);
     let other = std::sync::Arc::new(farm.client(1, "b").await);
@@ -131,7 +140,7 @@ async fn mutation_waits_for_delegation_holder_whose_home_node_failed() {
 /// The holder's home node is drained. No delegation is recalled.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn read_delegations_survive_drain() {
-    let mut farm = three_nodes();
+    let mut farm = three_nodes_of_sole_writer();
     let (holder, stateids) = holder(&farm).await;
     let (clientid, sequence) = (holder.session.clientid, holder.session.sequence);
     farm.nodes[0].as_mut().unwrap().terminate();
@@ -154,7 +163,7 @@ async fn read_delegations_survive_drain() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn delegations_that_are_returned_just_before_a_drain_are_not_adopted() {
     const RETURNED: usize = 3;
-    let farm = three_nodes();
+    let farm = three_nodes_of_sole_writer();
     let (holder, stateids) = holder(&farm).await;
     let session = &holder.session;
     // The call waits for the source until the drain has begun, and its end lets the migration proceed.

@@ -126,7 +126,7 @@ async fn features_are_off_until_all_nodes_respond_and_upgrade_is_finalised() {
     assert!(set(&farm).0);
     farm.start(3);
     farm.wait_for_ring();
-    assert!(forebay(&farm, 3, &["upgrade", "status"]).1.starts_with("cluster version 3"));
+    assert!(forebay(&farm, 3, &["upgrade", "status"]).1.starts_with("cluster version 4"));
 }
 
 /// Makes a cluster's first node from a backup of a data directory of release 0.1.0.
