@@ -118,8 +118,14 @@ pub(crate) fn need(
     now: Instant,
 ) -> Freshness {
     let is_read_mostly = policy.consistency == Consistency::Scratch;
-    // One READ returns a small file, unless its timeout ends between the open and that READ.
-    let is_read_at_once = || is_read_mostly && entry.attributes.size <= SMALL_FILE_MAX && !entry.is_expiring(now);
+    // One READ returns a small file, unless its timeout ends between the open and that READ. A tentative version
+    // may be the beginning of a large file that was being overwritten.
+    let is_read_at_once = || {
+        is_read_mostly
+            && entry.attributes.size <= SMALL_FILE_MAX
+            && entry.version.is_stable()
+            && !entry.is_expiring(now)
+    };
     match (operation, entry.attributes.kind) {
         (Operation::Write, _) => Freshness::Now,
         (Operation::SharedLock, _) => Freshness::Recent,

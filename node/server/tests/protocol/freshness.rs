@@ -376,3 +376,15 @@ async fn lock_of_an_expired_client_is_not_passed_on_before_the_source_returns() 
     };
     assert_eq!(tokio::join!(locked, outage).0, Some(7));
 }
+
+#[apply(in_virtual_time)]
+async fn beginning_of_a_file_that_was_being_overwritten_does_not_keep_the_timeout_of_small_files() {
+    let (lab, running) = start(READ_MOSTLY, RO).await;
+    let client = running.client("a").await;
+    lab.files().put("large", "");
+    opened(&client, "large", READ).await;
+    lab.files().put("large", vec![2; LARGE]);
+    sleep(A_WHILE).await;
+    opened(&client, "large", READ).await;
+    assert_eq!(size_of(&client, "data/large").await, Some(LARGE as u64));
+}
