@@ -44,8 +44,8 @@ pub fn options(farm: &Farm, node: usize, owner: &str) -> SessionOptions {
 }
 
 /// A client of node 0 that holds read delegations for all files.
-async fn holder(farm: &Farm) -> (Holder, Vec<Stateid>) {
-    let mut holder = Holder::connect(options(farm, 0, "holder"), OnRecall::Return, None).await;
+async fn holder(farm: &Farm, on_recall: OnRecall) -> (Holder, Vec<Stateid>) {
+    let mut holder = Holder::connect(options(farm, 0, "holder"), on_recall, None).await;
     holder.directory = "tree";
     let mut stateids = Vec::new();
     for number in 0..FILES {
@@ -81,7 +81,7 @@ fn recalled(holder: &mut Holder) -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mutation_at_any_node_waits_for_delegation_return() {
     let farm = three_nodes_of_sole_writer();
-    let (mut holder, stateids) = holder(&farm).await;
+    let (mut holder, stateids) = holder(&farm, OnRecall::Return).await;
     let others = [farm.client(0, "a").await, farm.client(1, "b").await, farm.client(2, "c").await];
     let mut longest = Duration::ZERO;
     for (number, stateid) in stateids.iter().enumerate() {
@@ -104,7 +104,7 @@ async fn mutation_at_any_node_waits_for_delegation_return() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mutation_waits_for_delegation_holder_whose_home_node_failed() {
     let mut farm = three_nodes_of_sole_writer();
-    let (holder, stateids) = holder(&farm).await;
+    let (holder, stateids) = holder(&farm, OnRecall::Return).await;
     let (clientid, sequence) = (holder.session.clientid, holder.session.sequence);
     let other = std::sync::Arc::new(farm.client(1, "b").await);
     farm.kill(0);
@@ -141,7 +141,7 @@ async fn mutation_waits_for_delegation_holder_whose_home_node_failed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn read_delegations_survive_drain() {
     let mut farm = three_nodes_of_sole_writer();
-    let (holder, stateids) = holder(&farm).await;
+    let (holder, stateids) = holder(&farm, OnRecall::Return).await;
     let (clientid, sequence) = (holder.session.clientid, holder.session.sequence);
     farm.nodes[0].as_mut().unwrap().terminate();
     let session = Session::resume(&options(&farm, 1, "holder"), clientid, sequence + 1).await.unwrap();
@@ -164,7 +164,8 @@ async fn read_delegations_survive_drain() {
 async fn delegations_that_are_returned_just_before_a_drain_are_not_adopted() {
     const RETURNED: usize = 3;
     let farm = three_nodes_of_sole_writer();
-    let (holder, stateids) = holder(&farm).await;
+    // The frozen source can cause a recall, whose return would race with the migration.
+    let (holder, stateids) = holder(&farm, OnRecall::AckOnly).await;
     let session = &holder.session;
     // The call waits for the source until the drain has begun, and its end lets the migration proceed.
     let mut call = ops::at_then("tree", [ops::setattr(Stateid::ANONYMOUS, &ops::mode(0o777))]);
