@@ -1,4 +1,4 @@
-"""Judges the steps of a paced sequence. It does no I/O, reads no clock, and knows none of the manual's exceptions.
+"""Checks the steps of a paced sequence. It does no I/O, reads no clock, and knows none of the manual's exceptions.
 
 A step has three results: through Forebay, on the direct mount, and in a local directory. Wherever the last two agree,
 the first must be the same. The only allowance is the purpose of `read-mostly`: an NFSv4 client may read an earlier
@@ -29,14 +29,14 @@ class Verdict:
 
 
 def check(results: Results) -> Verdict:
-    """Judges a tree at the filer, or the outcome of a change."""
+    """Checks a tree at the filer, or the outcome of a change."""
     if results.direct != results.local:
         return Verdict(counts=False)
     return Verdict(tuple(compare(results.cached, results.direct)))
 
 
 class Reads:
-    """Judges what the clients of one sequence look at."""
+    """Checks what the clients of one sequence look at."""
 
     def __init__(self, volume: Volume) -> None:
         self._volume = volume

@@ -14,13 +14,13 @@ SMALL, LARGE = summarize(b"a" * MAX_SMALL_FILE_BYTES), summarize(b"a" * (MAX_SMA
 NEW, MIXED = summarize(b"b" * 8192), summarize(b"a" * 4096 + b"b" * 4096)
 
 
-def judge(verdict: Verdict) -> str:
+def outcome(verdict: Verdict) -> str:
     return "differs" if verdict.differences else "passes" if verdict.counts else "open"
 
 
 def look(reads: Reads, verb: str, cached: str, direct: str = NEW, local: str = "", client: str = "old-4.2") -> str:
     results = Results({"data .": cached}, {"data .": direct}, {"data .": local or direct})
-    return judge(reads.check(Step(1, client, OWNER, verb, "f"), "f", results))
+    return outcome(reads.check(Step(1, client, OWNER, verb, "f"), "f", results))
 
 
 def after(volume: Volume, earlier: str, path: str = "f") -> Reads:
@@ -32,11 +32,11 @@ def after(volume: Volume, earlier: str, path: str = "f") -> Reads:
 class PacedOracleTest(unittest.TestCase):
     def test_tree_counts_wherever_the_direct_mount_agrees_with_a_local_directory(self) -> None:
         right, wrong = {"data ./kept/1": SMALL, "data ./out/1": NEW}, {"data ./kept/1": NEW}
-        self.assertEqual(judge(check(Results(right, right, right))), "passes")
-        self.assertEqual(judge(check(Results(wrong, right, right))), "differs")
-        self.assertEqual(judge(check(Results(right | {"data ./extra": NEW}, right, right))), "differs")
-        self.assertEqual(judge(check(Results(wrong, wrong, right))), "open")
-        self.assertEqual(judge(check(Results(right, wrong, right))), "open")
+        self.assertEqual(outcome(check(Results(right, right, right))), "passes")
+        self.assertEqual(outcome(check(Results(wrong, right, right))), "differs")
+        self.assertEqual(outcome(check(Results(right | {"data ./extra": NEW}, right, right))), "differs")
+        self.assertEqual(outcome(check(Results(wrong, wrong, right))), "open")
+        self.assertEqual(outcome(check(Results(right, wrong, right))), "open")
 
     def test_earlier_version_needs_read_mostly_nfs4_and_a_small_file_of_that_name(self) -> None:
         self.assertEqual(look(after(READ_MOSTLY, SMALL), "read", SMALL), "passes")

@@ -1,4 +1,4 @@
-//! The offset of the source's clock from this node's, by which the age of a ctime is judged.
+//! The offset of the source's clock from this node's, from which the age of a ctime is computed.
 //!
 //! A change that is known to have happened between two times of this node bounds the offset. The estimate starts at zero,
 //! and moves only when a change contradicts it. It then takes the lower bound, so that no ctime looks older than it is.

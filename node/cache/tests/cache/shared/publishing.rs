@@ -390,23 +390,26 @@ async fn node_takes_the_stale_entries_of_the_owners_in_an_outage() {
     }
 }
 
-#[apply(in_virtual_time)]
-async fn nodes_share_one_revalidation_a_second_for_writers() {
-    let cluster = read_mostly(3).await;
+/// The source's calls while a writer at each node opens and reads a file that is cached.
+async fn calls_of_writers(cluster: &Cluster) -> std::collections::BTreeMap<&'static str, u64> {
     cluster.files.put("file", b"one");
-    let round = async || {
+    for _ in 0..3 {
         tokio::time::sleep(Duration::from_secs(3)).await;
+        cluster.upstream.take_calls();
         for member in cluster.members.values() {
             let writer = volume(member).view(Client::Writer);
             let file = writer.lookup(&superuser(), &(member.root.clone() as _), b"file").await.unwrap();
             writer.revalidate_for_stateless_open(&superuser(), &file).await.unwrap();
             cat(member, &file).await.unwrap();
         }
-        cluster.upstream.take_calls()
-    };
-    round().await;
-    round().await;
-    assert_eq!(round().await, [("lookup_attributes", 2)].into(), "the directory and the file");
+    }
+    cluster.upstream.take_calls()
+}
+
+#[apply(in_virtual_time)]
+async fn nodes_share_one_revalidation_a_second_for_writers() {
+    let calls = calls_of_writers(&read_mostly(3).await).await;
+    assert_eq!(calls, [("lookup_attributes", 2)].into(), "the directory and the file");
 }
 
 #[apply(in_virtual_time)]
@@ -453,20 +456,7 @@ async fn owners_copy_of_a_small_file_gives_nfs3_readers_the_attribute_timeout() 
 async fn sole_writer_keeps_the_timeouts_of_readers() {
     for nodes in NODES {
         let cluster = read_mostly(nodes).await;
-        cluster.files.put("file", b"one");
         cluster.members.values().for_each(|member| forebay_cache::internal::set_sole_writer(&member.cached, true));
-        let round = async || {
-            tokio::time::sleep(Duration::from_secs(3)).await;
-            for member in cluster.members.values() {
-                let writer = volume(member).view(Client::Writer);
-                let file = writer.lookup(&superuser(), &(member.root.clone() as _), b"file").await.unwrap();
-                writer.revalidate_for_stateless_open(&superuser(), &file).await.unwrap();
-                cat(member, &file).await.unwrap();
-            }
-            cluster.upstream.take_calls()
-        };
-        round().await;
-        round().await;
-        assert_eq!(round().await, [].into(), "{nodes} nodes");
+        assert_eq!(calls_of_writers(&cluster).await, [].into(), "{nodes} nodes");
     }
 }
