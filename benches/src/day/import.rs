@@ -4,9 +4,9 @@ use std::{collections::HashMap, path::Path};
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use forebay_proto::nfs4::{Attributes, FileHandle, Op, OpReply, Status, ops::open::OpenClaim};
+use forebay_proto::nfs4::{Op, OpReply, Status};
 
-use crate::distance::farm::recording::Step;
+use crate::distance::recording::{Step, follow};
 
 #[derive(Debug)]
 pub(super) enum Action {
@@ -67,25 +67,4 @@ fn content(packages: &Path, path: &str, known: &mut HashMap<String, Bytes>) -> R
         known.insert(path.into(), read.with_context(|| format!("{path} of the recording"))?.into());
     }
     Ok(known[path].clone())
-}
-
-/// Adds the paths of the filehandles that a step returns, and returns the path of its last current filehandle.
-fn follow(mut path: String, step: &Step, paths: &mut HashMap<FileHandle, String>) -> String {
-    let below = |path: &str, name: &[u8]| format!("{path}/{}", String::from_utf8_lossy(name));
-    for pair in step.ops.iter().zip(&step.results) {
-        match pair {
-            (Op::Lookup(lookup), OpReply::Lookup(Ok(()))) => path = below(&path, &lookup.name),
-            (Op::Open(open), OpReply::Open(Ok(_))) => {
-                if let OpenClaim::Null(name) = &open.claim {
-                    path = below(&path, name);
-                }
-            }
-            (_, OpReply::GetFh(Ok(found))) => drop(paths.insert(found.handle.clone(), path.clone())),
-            (_, OpReply::ReadDir(Ok(page))) => paths.extend(page.entries.iter().filter_map(|entry| {
-                Some((Attributes::from_fattr(&entry.attributes).ok()?.filehandle?, below(&path, &entry.name)))
-            })),
-            _ => {}
-        }
-    }
-    path
 }

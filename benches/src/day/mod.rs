@@ -33,7 +33,7 @@ use forebay_chaos::{
 
 use self::{files::Files, fleet::Day, import::Import, jobs::Farm};
 use crate::{
-    distance::farm::recording,
+    distance::recording,
     report::{Machine, progress},
 };
 

@@ -1,10 +1,12 @@
 //! Real jobs behind a distant source: no cache, Linux's re-export with FS-Cache (knfsd), one node and three nodes.
 
+pub mod applications;
 mod bulk;
 pub mod farm;
 mod jobs;
 mod names;
 mod profile;
+pub mod recording;
 mod report;
 mod route;
 
@@ -15,14 +17,16 @@ use clap::{Args, ValueEnum};
 use serde::Serialize;
 
 use self::{
-    jobs::Job,
+    jobs::{Job, Outcome},
     profile::Profile,
-    route::{Lab, Pass, Route},
+    route::{Lab, Pass, Route, Setup},
 };
 use crate::report::{Machine, Part, progress};
 
 /// Bytes per second of the link to the source.
 const LINK_RATE: u64 = 125_000_000;
+/// The size of each store with `--full`.
+const FULL_STORE_BYTES: u64 = 2 << 30;
 /// `actimeo=` of Forebay's export. Warm passes begin after it has expired.
 const ATTRIBUTE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -113,11 +117,22 @@ pub fn run(options: &Options) -> Result<()> {
 
 fn measure_jobs(options: &Options) -> Result<Part> {
     let lab = Lab::enter(&jobs::tree()?)?;
+    let further = options.export_options.split_terminator(',').flat_map(|option| [",", option]);
+    let setup = Setup {
+        export_options: format!(",actimeo={}s{}", ATTRIBUTE_TIMEOUT.as_secs(), further.collect::<String>()),
+        nfs3_client: options.nfs3_client,
+        nfs3_source: options.nfs3_source,
+        keeps_store: options.restart,
+        store_bytes: options.full.then_some(FULL_STORE_BYTES),
+    };
     let mut samples = Vec::new();
     for &route in &options.through {
         for delay_ms in [0].into_iter().chain(options.delays.iter().copied()) {
             lab.link.shape_replies(Duration::from_millis(delay_ms), if delay_ms == 0 { 0 } else { LINK_RATE });
-            let mut cache = lab.start(route, options)?;
+            let mut cache = lab.start(route, &setup)?;
+            if options.full && route.is_forebay() {
+                lab.fill(&cache, FULL_STORE_BYTES)?;
+            }
             for &pass in route.passes(options) {
                 if pass != Pass::Cold && route.is_forebay() {
                     std::thread::sleep(ATTRIBUTE_TIMEOUT + Duration::from_secs(1));
@@ -131,7 +146,8 @@ fn measure_jobs(options: &Options) -> Result<Part> {
                     order.reverse();
                 }
                 let mut total = cache.profile();
-                jobs::run(&lab, &cache.mount, pass, &order, |job, seconds, traffic| {
+                let user = jobs::USER + u32::from(pass == Pass::OtherUser);
+                jobs::run(&lab, &cache.mount, user, &order, |job, Outcome { seconds, traffic, .. }| {
                     let before = std::mem::replace(&mut total, cache.profile());
                     let profile = total.clone().since(&before);
                     progress(&format!(

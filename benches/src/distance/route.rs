@@ -18,7 +18,7 @@ use forebay_chaos::lab::{
 };
 use serde::Serialize;
 
-use super::{ATTRIBUTE_TIMEOUT, Options, profile::Profile};
+use super::{Options, profile::Profile};
 use crate::{
     load,
     process::Scratch,
@@ -37,8 +37,6 @@ pub(super) enum Pass {
     OtherUser,
 }
 
-/// The size of each store with `--full`.
-const FULL_STORE_BYTES: u64 = 2 << 30;
 /// How knfsd mounts the source.
 pub(super) const KNFSD_OPTIONS: &str = "noatime,nocto,async,hard,fsc,actimeo=600,nconnect=16";
 /// The MOUNT port of the source and of knfsd.
@@ -101,6 +99,18 @@ impl Route {
     }
 }
 
+/// The settings of a route. knfsd's clients always use NFSv3.
+#[derive(Debug)]
+pub(super) struct Setup {
+    /// Each after a comma.
+    pub(super) export_options: String,
+    pub(super) nfs3_client: bool,
+    pub(super) nfs3_source: bool,
+    /// A single node has a store that outlasts its restarts.
+    pub(super) keeps_store: bool,
+    pub(super) store_bytes: Option<u64>,
+}
+
 /// What a guest mounts.
 #[derive(Debug)]
 pub(super) struct Mount {
@@ -130,6 +140,13 @@ pub(super) struct Cache<'net> {
 impl Cache<'_> {
     pub(super) fn profile(&self) -> Profile {
         Profile::read(&self.nodes)
+    }
+
+    /// Makes the next client mount the last node.
+    pub(super) fn mount_last_node(&mut self) {
+        if let Some(node) = self.nodes.last() {
+            (self.mount.port, self.mount.mount_port) = (node.address.port(), node.address.port());
+        }
     }
 
     pub(super) fn restart(&mut self) -> Result<()> {
@@ -170,13 +187,13 @@ impl Lab {
     }
 
     /// Reads a sparse file that exceeds the nodes' stores by half.
-    fn fill(&self, nodes: &[Server]) -> Result<()> {
-        std::fs::File::create(self.tree.join("filler"))?.set_len(nodes.len() as u64 * FULL_STORE_BYTES * 3 / 2)?;
+    pub(super) fn fill(&self, Cache { nodes, .. }: &Cache<'_>, store_bytes: u64) -> Result<()> {
+        std::fs::File::create(self.tree.join("filler"))?.set_len(nodes.len() as u64 * store_bytes * 3 / 2)?;
         let plan = load::Plan::new(nodes[0].address, format!("{EXPORT}/filler"), Kind::SequentialRead, Duration::ZERO);
         load::once(&load::Plan { verify: false, ..plan }).map(drop)
     }
 
-    pub(super) fn start(&self, route: Route, options: &Options) -> Result<Cache<'_>> {
+    pub(super) fn start(&self, route: Route, setup: &Setup) -> Result<Cache<'_>> {
         let at = |port, version, mount_port| Mount {
             server: self.net.server_address(),
             port,
@@ -185,8 +202,14 @@ impl Lab {
             mount_port,
         };
         let (link, mount_port) = (self.link.address, format!(",mountport={MOUNT_PORT}"));
+        let version = if setup.nfs3_client { "3" } else { "4.2" };
         if route == Route::Direct {
-            return Ok(Cache { mount: self.direct_mount(link.port()), nodes: Vec::new(), _disk: None, _knfsd: None });
+            return Ok(Cache {
+                mount: at(link.port(), version, MOUNT_PORT),
+                nodes: Vec::new(),
+                _disk: None,
+                _knfsd: None,
+            });
         }
         if route == Route::Knfsd {
             let source = at(link.port(), "3", MOUNT_PORT);
@@ -199,13 +222,12 @@ impl Lab {
             return Ok(Cache { mount, nodes: Vec::new(), _disk: None, _knfsd: Some(guest) });
         }
         let mut export = String::from(route.export_options());
-        export += &format!(",actimeo={}s", ATTRIBUTE_TIMEOUT.as_secs());
-        export += if options.nfs3_source { &mount_port } else { "" };
-        export.extend(options.export_options.split_terminator(',').flat_map(|option| [",", option]));
+        export += &setup.export_options;
+        export += if setup.nfs3_source { &mount_port } else { "" };
         let export: &str = export.leak();
-        let disk = options.restart.then(|| Scratch::new(&std::env::temp_dir())).transpose()?;
+        let disk = setup.keeps_store.then(|| Scratch::new(&std::env::temp_dir())).transpose()?;
         let store = disk.as_ref().map(|disk| disk.path().to_owned());
-        let store_bytes = options.full.then_some(FULL_STORE_BYTES);
+        let store_bytes = setup.store_bytes;
         let nodes = match route.is_cluster() {
             true => Server::cluster(
                 &ClusterSetup { options: export, store_bytes, ..ClusterSetup::new(link) },
@@ -216,11 +238,8 @@ impl Lab {
                 store_bytes,
             )?],
         };
-        if options.full {
-            self.fill(&nodes)?;
-        }
         let port = nodes[0].address.port();
-        let mount = at(port, if options.nfs3_client { "3" } else { "4.2" }, port);
+        let mount = at(port, version, port);
         Ok(Cache { mount, nodes, _disk: disk, _knfsd: None })
     }
 }

@@ -1,6 +1,5 @@
 //! A farm: real jobs, recorded from a kernel client and replayed by hundreds of clients at once.
 
-pub(crate) mod recording;
 mod replay;
 mod report;
 
@@ -10,10 +9,11 @@ use anyhow::Result;
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
-use self::{recording::Recording, replay::Crowd};
+use self::replay::Crowd;
 use super::{
     LINK_RATE,
     jobs::{self, Job},
+    recording::Recording,
     route::{Lab, Pass, Route},
 };
 use crate::{
@@ -97,8 +97,12 @@ pub fn run(options: &Options) -> Result<()> {
     raise_descriptor_limit()?;
     let lab = Lab::enter(&jobs::tree()?)?;
     let needed = if options.start.contains(&Start::Mixed) { options.jobs.len() } else { 1 };
-    let recordings =
-        options.jobs.iter().take(needed).map(|job| Recording::of(&lab, *job)).collect::<Result<Vec<_>>>()?;
+    let recordings = options
+        .jobs
+        .iter()
+        .take(needed)
+        .map(|job| Recording::of(&lab, *job, jobs::USER))
+        .collect::<Result<Vec<_>>>()?;
     lab.link.shape_replies(Duration::from_millis(options.delay), LINK_RATE);
     let mut samples = Vec::new();
     for (&route, &start) in

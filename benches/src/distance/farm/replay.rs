@@ -16,8 +16,10 @@ use futures_util::future::try_join_all;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::recording::{Recording, Step};
-use crate::operations::try_call;
+use crate::{
+    distance::recording::{Recording, Step},
+    operations::try_call,
+};
 
 const FIRST_USER: u32 = 1_000;
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(20);

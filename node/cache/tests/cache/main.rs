@@ -4,5 +4,6 @@
 #[macro_use]
 extern crate forebay_fixtures;
 
+mod applications;
 mod shared;
 mod standalone;

@@ -2,7 +2,7 @@
 //! and no node or network failure makes a node serve state from before an acknowledged mutation.
 
 mod cancellation;
-mod cluster;
+pub mod cluster;
 mod delegation_clients;
 mod delegations;
 mod faults;

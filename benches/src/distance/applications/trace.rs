@@ -1,0 +1,52 @@
+//! A job's files and calls as text, in the format that `node/cache/tests/cache/applications` describes.
+
+use std::{collections::HashMap, fmt::Write as _, path::Path};
+
+use anyhow::Result;
+use forebay_proto::nfs4::{Op, OpReply, ops::open::OpenClaim};
+
+use crate::distance::recording::{Step, follow};
+
+/// `steps` begin with the lookup of the directory `tree`.
+pub(super) fn of(tree: &Path, steps: &[Step]) -> Result<String> {
+    let (mut text, mut paths) = (String::new(), HashMap::new());
+    list(tree, ".", &mut text)?;
+    let root = steps.iter().flat_map(|step| &step.results).find_map(|result| match result {
+        OpReply::GetFh(Ok(found)) => Some((found.handle.clone(), String::from("."))),
+        _ => None,
+    });
+    paths.extend(root);
+    for step in steps.iter().skip(1) {
+        let [Op::PutFh(put), ops @ ..] = &step.ops[..] else { continue };
+        let Some(path) = paths.get(&put.handle).cloned() else { continue };
+        follow(path.clone(), step, &mut paths);
+        let below = |name: &[u8]| format!("{path}/{}", name.escape_ascii());
+        let call = ops.iter().find_map(|op| match op {
+            Op::Lookup(lookup) => Some(format!("lookup {}", below(&lookup.name))),
+            Op::Open(open) => Some(match &open.claim {
+                OpenClaim::Null(name) => format!("open {}", below(name)),
+                _ => format!("reopen {path}"),
+            }),
+            Op::Read(read) | Op::ReadPlus(read) => Some(format!("read {path} {} {}", read.offset, read.count)),
+            Op::ReadDir(_) => Some(format!("list {path}")),
+            Op::Access(_) => Some(format!("access {path}")),
+            _ => None,
+        });
+        let other = || if matches!(ops, [Op::GetAttr(_)]) { format!("getattr {path}") } else { String::from("state") };
+        writeln!(text, "{} {}", step.beside, call.unwrap_or_else(other))?;
+    }
+    Ok(text.replace(" ./", " "))
+}
+
+fn list(directory: &Path, path: &str, text: &mut String) -> Result<()> {
+    let mut entries = std::fs::read_dir(directory)?.collect::<Result<Vec<_>, _>>()?;
+    entries.sort_by_key(std::fs::DirEntry::file_name);
+    for entry in entries {
+        let (path, metadata) = (format!("{path}/{}", entry.file_name().display()), entry.metadata()?);
+        match metadata.is_dir() {
+            true => list(&entry.path(), &path, text)?,
+            false => writeln!(text, "file {path} {}", metadata.len())?,
+        }
+    }
+    Ok(())
+}
