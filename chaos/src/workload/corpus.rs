@@ -42,6 +42,8 @@ const PNFS_FILES: u32 = 4;
 const HOLE_BYTES: u64 = 4 << 20;
 /// Blocks that one READ asks for.
 const BLOCKS_PER_READ: u64 = 8;
+/// The longest READ at a random offset.
+const UNALIGNED_MAX: u64 = 256 << 10;
 
 /// The versions of a block that may be seen: those from the last that was acknowledged to the last that was begun.
 #[derive(Debug, Default)]
@@ -99,6 +101,43 @@ impl Corpus {
         loop {
             let file = random.below(self.files.len() as u64) as u32;
             self.read_file(&client, file, None, &mut random, pause).await;
+            self.read_unaligned(&client, &mut random).await;
+        }
+    }
+
+    /// Reads any range of a large file, which may be changing, and compares.
+    async fn read_unaligned(&self, client: &Client, random: &mut Random) {
+        let (file, start, size) = match random.below(2) {
+            0 => (LARGE.start + random.below(LARGE.len() as u64) as u32, 0, LARGE_BLOCKS * BLOCK as u64),
+            _ => (self.first_pnfs + random.below(PNFS_FILES.into()) as u32, HOLE_BYTES, BLOCKS * BLOCK as u64),
+        };
+        let (offset, count) = (random.below(size), 1 + (random.below(UNALIGNED_MAX) >> random.below(12)));
+        let (range, unit) = (offset..size.min(offset + count), BLOCK as u64);
+        let version = |block: u64, of: fn(&Versions) -> &AtomicU64| {
+            self.files.get(file as usize).map_or(0, |blocks| of(&blocks[block as usize]).load(Ordering::SeqCst))
+        };
+        let blocks = range.start / unit..range.end.div_ceil(unit);
+        let acked: Vec<_> = blocks.map(|block| (block, version(block, |it| &it.acked))).collect();
+        let Ok(open) = client.open(&format!("data/blocks/{}", name(file)), open::ACCESS_READ, false).await else {
+            return;
+        };
+        let read = || vec![ops::putfh(&open.handle), ops::read(open.stateid(), start + offset, count as u32)];
+        let reply = client.call(Kind::Read, Some(&open), read).await.replies.pop();
+        client.close(open).await;
+        let Some(OpReply::Read(Ok(read))) = reply else { return };
+        for (block, acked) in acked {
+            let (first, started) = (block * unit, version(block, |it| &it.started));
+            let within =
+                |base: u64| (range.start.max(first) - base) as usize..(range.end.min(first + unit) - base) as usize;
+            let found = read.data.as_bytes().get(within(range.start));
+            let is_right = (acked..=started).any(|it| generate(file, it, start + first).get(within(first)) == found);
+            let (at_us, what) =
+                (client.recorder.now_us(), format!("bytes {range:?} are of no version from {acked} to {started}"));
+            client.recorder.with_record(|record| {
+                record.blocks_checked += 1;
+                let wrong = WrongBlock { at_us, client: client.number, file, offset: start + first, what };
+                record.wrong_blocks.extend((!is_right).then_some(wrong));
+            });
         }
     }
 

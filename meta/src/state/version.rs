@@ -82,6 +82,9 @@ pub enum Feature {
     /// Unstable. Backups name their places, the members and the join tokens, and claims say how they were made.
     #[doc(hidden)]
     RecoveryRecord,
+    /// Unstable. Nodes fetch and exchange parts of chunks.
+    #[doc(hidden)]
+    ChunkParts,
 }
 
 impl Feature {
@@ -114,7 +117,8 @@ impl Feature {
             | Self::Heads
             | Self::Stops
             | Self::RingTokens
-            | Self::RecoveryRecord => 4,
+            | Self::RecoveryRecord
+            | Self::ChunkParts => 4,
         }
     }
 }

@@ -48,6 +48,16 @@ impl CachedSource {
 }
 
 impl CachedDirPage {
+    /// Records the open of an entry, and returns the keys of the objects to prefetch.
+    #[doc(hidden)]
+    #[deprecated(note = "the cache prefetches by itself")]
+    pub fn on_open(&self, index: usize, is_late: bool, now: impl FnOnce() -> Instant) -> Vec<u128> {
+        let Some((listing, first)) = self.listing.get() else { return Vec::new() };
+        let count = listing.lock().len;
+        let wanted = listing.lock().opens.on_open(first + index, count, is_late, now);
+        self.keys(&wanted, &crate::prefetch::series::Order::Listed).into_iter().map(u128::from).collect()
+    }
+
     #[doc(hidden)]
     #[deprecated(note = "use `is_validated`")]
     pub fn is_quiet(&self, indices: &Range<usize>, stamp: ValidationStamp, now: Instant) -> bool {
@@ -58,6 +68,17 @@ impl CachedDirPage {
     #[deprecated(note = "use `set_validated`")]
     pub fn set_quiet(&self, indices: Range<usize>, stamp: ValidationStamp, until: Instant) {
         self.set_validated(indices, stamp, until);
+    }
+}
+
+impl crate::prefetch::readahead::ReadStreams {
+    /// Records a read, and returns the chunks to read ahead.
+    #[doc(hidden)]
+    #[deprecated(note = "the cache reads ahead by itself")]
+    pub fn on_read(&mut self, offset: u64, count: u64, size: u64, chunk: u64, limit: u64) -> Vec<u64> {
+        let selected =
+            self.record(offset..size.min(offset + count), crate::prefetch::readahead::Extent { size, limit });
+        selected.into_iter().flat_map(|it| it.range.start.div_ceil(chunk)..it.range.end.div_ceil(chunk)).collect()
     }
 }
 

@@ -15,7 +15,13 @@ use forebay_coherence::CoherenceStamp;
 use forebay_vfs::SourceError;
 use parking_lot::Mutex;
 
-use super::{key::Key, prefetch::open_pattern::OpenSequence};
+use super::{
+    key::Key,
+    prefetch::{
+        open_pattern::OpenSequence,
+        series::{Order, suffix},
+    },
+};
 
 /// The prefix of silly-rename names, which are hidden from directory listings.
 pub const SILLY_RENAME_PREFIX: &[u8] = b".nfs.forebay-";
@@ -40,6 +46,9 @@ impl quick_cache::Weighter<(u128, u64, u64), PagePart> for PageWeighter {
 const PAGE_OVERHEAD: u64 = 256;
 /// The typical size of a page, used to estimate how many fit.
 const TYPICAL_PAGE_BYTES: u64 = 16 << 10;
+
+/// A longer listing is not sorted.
+const SORTED_MAX: usize = 64 << 10;
 
 /// Creates an empty page cache with a capacity of `bytes`.
 pub fn new_pages(bytes: u64) -> Pages {
@@ -109,11 +118,15 @@ pub struct Listing {
     /// Each page with the index of its first entry.
     pages: Vec<(usize, Weak<CachedDirPage>)>,
     /// The total number of entries.
-    len: usize,
+    pub(crate) len: usize,
     /// The cookie for the next page.
     last: u64,
-    /// The state of sequential-open detection.
-    opens: OpenSequence,
+    /// The indices of the entries in [`Order::Sorted`], and the position of each entry in that. Both are made at their
+    /// first use.
+    sorted: Vec<u32>,
+    ranks: Vec<u32>,
+    /// Only for [`CachedDirPage::on_open`].
+    pub(crate) opens: OpenSequence,
 }
 
 #[derive(Debug)]
@@ -166,18 +179,28 @@ impl CachedDirPage {
         *validated = Some(merged);
     }
 
-    /// Records the open of an entry and returns the keys of the objects to prefetch. See [`OpenSequence::on_open`].
-    pub fn on_open(&self, index: usize, is_late: bool, now: impl FnOnce() -> Instant) -> Vec<u128> {
-        let Some((listing, first)) = self.listing.get() else { return Vec::new() };
+    /// The position of an entry in the page's listing, as listed or as sorted.
+    pub(crate) fn position(&self, index: usize, order: &Order) -> Option<usize> {
+        let (listing, first) = self.listing.get()?;
+        if *order == Order::Listed {
+            return Some(first + index);
+        }
         let mut listing = listing.lock();
-        let count = listing.len;
-        let wanted = listing.opens.on_open(first + index, count, is_late, now);
-        if wanted.is_empty() { Vec::new() } else { listing.keys(&wanted) }
+        listing.sort();
+        listing.ranks.get(first + index).map(|rank| *rank as usize)
     }
 
-    /// Whether the last two opens in the page's listing were of consecutive entries.
-    pub(crate) fn is_opened_in_order(&self) -> bool {
-        self.listing.get().is_some_and(|(listing, _)| listing.lock().opens.is_in_order())
+    /// The keys of the objects at these positions in the page's listing, as far as their pages are still cached. Hidden
+    /// ones are left out, since a use of `.snapshot` or `.zfs` can be costly.
+    pub(crate) fn keys(&self, positions: &Range<usize>, order: &Order) -> Vec<Key> {
+        let Some(listing) = self.listing.get().map(|(listing, _)| listing.lock()) else { return Vec::new() };
+        let key = |position: usize| {
+            let index = if *order == Order::Listed { position } else { *listing.sorted.get(position)? as usize };
+            let (first, page) = &listing.pages[listing.pages.partition_point(|it| it.0 <= index).checked_sub(1)?];
+            let page = page.upgrade()?;
+            page.key(index - first).ok().filter(|_| !page.name(index - first).starts_with(b".")).map(Key::from)
+        };
+        (positions.start..positions.end.min(listing.len)).filter_map(key).collect()
     }
 
     pub(crate) fn name(&self, index: usize) -> &[u8] {
@@ -206,16 +229,17 @@ impl Listing {
         new_listing
     }
 
-    /// The keys of the objects at these indices, as far as their pages are still cached.
-    fn keys(&self, indices: &Range<usize>) -> Vec<u128> {
-        let begin = self.pages.partition_point(|(first, _)| *first <= indices.start).saturating_sub(1);
-        let mut keys = Vec::with_capacity(indices.len());
-        for (first, page) in self.pages[begin..].iter().take_while(|(first, _)| *first < indices.end) {
-            let Some(page) = page.upgrade() else { continue };
-            let in_page = indices.start.saturating_sub(*first)..(indices.end - first).min(page.len());
-            keys.extend(in_page.filter_map(|index| page.key(index).ok()));
+    /// Sorts the entries, unless that has been done since the last page was added.
+    fn sort(&mut self) {
+        if self.ranks.len() == self.len || self.len > SORTED_MAX {
+            return;
         }
-        keys
+        let pages: Vec<_> = self.pages.iter().filter_map(|(first, page)| Some((*first, page.upgrade()?))).collect();
+        let entries = pages.iter().flat_map(|(first, page)| (0..page.len()).map(move |it| (page.name(it), first + it)));
+        let mut entries: Vec<_> = entries.map(|(name, index)| (suffix(name), name, index as u32)).collect();
+        entries.sort_unstable();
+        (self.sorted, self.ranks) = (entries.into_iter().map(|it| it.2).collect(), vec![u32::MAX; self.len]);
+        self.sorted.iter().zip(0..).for_each(|(index, rank)| self.ranks[*index as usize] = rank);
     }
 }
 

@@ -196,8 +196,8 @@ pub struct ColdState {
     pub listing: Weak<Mutex<Listing>>,
     /// The last user whose successful lookup in this directory proves search permission without an ACCESS, and its time.
     pub search_proven: Option<(u64, CoarseTime)>,
-    /// Chunks that were fetched before their first read, which counts for their origin.
-    unread: Vec<(u32, ChunkOrigin)>,
+    /// Their first read counts for their origin.
+    unread: Vec<prefetched::Unread>,
     /// The latest lookup or listing that led to this directory.
     pub(crate) found: Option<Box<Found>>,
     /// Whether the directory had a default ACL at that time. Unlike `acl`, it survives the creation of entries.
@@ -575,7 +575,6 @@ impl FileState {
         if let Some(cold) = &mut self.cold {
             // A source that reuses filehandles may have given this one to another symbolic link.
             cold.link = None;
-            cold.reads.clear_touched();
         }
     }
 

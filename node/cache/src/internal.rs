@@ -1,7 +1,12 @@
 //! What the node needs of a cache beyond its released interface. Unstable: this module is not covered by the
 //! compatibility promise.
 
-use crate::CachedSource;
+use crate::{CachedSource, ClusterContext};
+
+/// Makes a node of a cluster fetch parts of chunks while `condition` holds, which it must only if all nodes know them.
+pub fn fetch_parts_while(cluster: &ClusterContext, condition: impl Fn() -> bool + Send + Sync + 'static) {
+    let _ = cluster.has_parts.set(Box::new(condition));
+}
 
 /// Declares whether the source changes only through the cache. Writers then keep the attribute timeouts of readers.
 pub fn set_sole_writer(source: &CachedSource, is_sole_writer: bool) {

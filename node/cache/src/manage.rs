@@ -24,7 +24,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use forebay_store::{ChunkKey, PinLimit, Tier};
+use forebay_store::{
+    ChunkKey, PinLimit, Present, Tier,
+    internal::parts::{self, Blocks},
+};
 use forebay_vfs::{Credentials, FileAttributes, FileKind, SourceError};
 use globset::GlobMatcher;
 use serde::{Deserialize, Serialize};
@@ -37,7 +40,7 @@ use self::{
 };
 use super::{
     CHUNK, CachedFile, CachedSource,
-    policy::{is_stable, version_of},
+    policy::{SMALL_FILE_MAX, is_stable, version_of},
 };
 #[doc(hidden)]
 pub use crate::compat::tally;
@@ -220,9 +223,12 @@ impl CachedSource {
             return size == 0;
         }
         // The chunk list is scanned only for files of more than two chunks.
-        last <= 1
-            || self.data.cache.file_presence(entry.key, version_id).map(|chunk| u64::from(chunk.length)).sum::<u64>()
-                == size
+        last <= 1 || self.whole_chunks(entry, version_id).map(|chunk| u64::from(chunk.length)).sum::<u64>() == size
+    }
+
+    /// The cached chunks of a version. Warming completes those of which only parts are cached.
+    fn whole_chunks(&self, entry: &TreeEntry, version_id: u64) -> impl Iterator<Item = Present> {
+        self.data.cache.file_presence(entry.key, version_id).filter(|chunk| chunk.index < parts::FIRST_PART)
     }
 
     /// The cached bytes of a file's selected stripes.
@@ -231,17 +237,18 @@ impl CachedSource {
         if size <= CHUNK {
             return if stripes.has_chunk(entry.key, 0) && self.is_present(entry) { size } else { 0 };
         }
-        let chunks = self.data.cache.file_presence(entry.key, version_id);
+        let chunks = self.whole_chunks(entry, version_id);
         chunks.filter(|chunk| stripes.has_chunk(entry.key, chunk.index.into())).map(|it| u64::from(it.length)).sum()
     }
 
     /// Writes the chunks of a file's selected stripes that are only in RAM to the NVMe store, in place of other versions.
     async fn persist_stripes(&self, entry: &TreeEntry, stripes: &Stripes) {
-        let (cache, is_selected) = (&self.data.cache, |index: u32| stripes.has_chunk(entry.key, index.into()));
+        let (cache, is_selected) =
+            (&self.data.cache, |index: u32| stripes.has_chunk(entry.key, parts::locate(index).0.into()));
         if let Some((version, size)) = self.version_and_size(entry).filter(|_| !self.is_tentative(entry)) {
             cache.supersede(entry.key, version);
             let indices: Vec<_> = match size {
-                ..=CHUNK => vec![0],
+                ..=SMALL_FILE_MAX => vec![0],
                 _ => cache.file_presence(entry.key, version).map(|chunk| chunk.index).collect(),
             };
             for index in indices.into_iter().filter(|index| is_selected(*index)) {
@@ -254,7 +261,7 @@ impl CachedSource {
     fn presence(&self, entry: &TreeEntry) -> (u64, u64) {
         let Some((version_id, size)) = self.version_and_size(entry) else { return (0, 0) };
         let mut bytes = (0, 0);
-        if size <= CHUNK {
+        if size <= SMALL_FILE_MAX {
             match self.data.cache.contains(&ChunkKey { file: entry.key, version: version_id, index: 0 }) {
                 Some(Tier::Ram) => bytes.0 = size,
                 Some(Tier::Nvme) => bytes.1 = size,
@@ -262,9 +269,14 @@ impl CachedSource {
             }
             return bytes;
         }
+        // Parts may overlap each other and their chunk.
+        let mut counted = std::collections::HashMap::<u32, Blocks>::new();
         for chunk in self.data.cache.file_presence(entry.key, version_id) {
+            let (index, run) = parts::locate(chunk.index);
+            let counted = counted.entry(index).or_default();
             let counter = if chunk.tier == Tier::Ram { &mut bytes.0 } else { &mut bytes.1 };
-            *counter += u64::from(chunk.length);
+            *counter += (run - *counted).bytes(crate::data::chunk_length(size, index.into()));
+            *counted = *counted | run;
         }
         bytes
     }
@@ -305,7 +317,7 @@ impl SelectedTarget<'_> {
     /// Persists and pins a file's selected stripes.
     async fn pin_stripes(&self, entry: &TreeEntry) -> Result<(), PinLimit> {
         self.source.persist_stripes(entry, &self.stripes).await;
-        let is_selected = |index: u32| self.stripes.has_chunk(entry.key, index.into());
+        let is_selected = |index: u32| self.stripes.has_chunk(entry.key, parts::locate(index).0.into());
         let is_whole = self.share(entry).1 == entry.attributes.size;
         let part = (!is_whole).then_some::<&(dyn Fn(u32) -> bool + Sync)>(&is_selected);
         self.source.data.cache.pin_as(entry.key, self.label_for(entry.key), part).await

@@ -10,7 +10,10 @@ use bytes::Bytes;
 use forebay_coherence::{Expiry, Inheritance};
 use forebay_meta::state::{FileKey, NodeId};
 use forebay_proto::cluster::Ring;
-use forebay_store::ChunkKey;
+use forebay_store::{
+    ChunkKey,
+    internal::parts::{self, Blocks},
+};
 use forebay_vfs::{
     FileAttributes, ObjectId, SourceError,
     remote::{DataRead, LookupOptions, LookupResult, LookupTarget, Page, RemoteSource, RequestContext},
@@ -20,7 +23,7 @@ use crate::{CHUNK, counters::CachedCounters, dir_page::OwnershipStamp, file::Fil
 
 type Result<T> = std::result::Result<T, SourceError>;
 
-/// A chunk of one version of a file.
+/// A chunk of one version of a file, or a part of it.
 #[derive(Clone, Debug)]
 pub(crate) struct ChunkSpec {
     pub(crate) id: ObjectId,
@@ -33,12 +36,27 @@ pub(crate) struct ChunkSpec {
 
 impl ChunkSpec {
     pub(crate) fn offset(&self) -> u64 {
-        u64::from(self.key.index) * CHUNK
+        let (index, run) = parts::locate(self.key.index);
+        u64::from(index) * CHUNK + run.range(CHUNK).start
+    }
+
+    fn chunk_length(&self) -> u64 {
+        self.attributes.size.saturating_sub(u64::from(parts::locate(self.key.index).0) * CHUNK).min(CHUNK)
+    }
+
+    /// The expected bytes within the chunk.
+    pub(crate) fn range(&self) -> Range<u64> {
+        parts::locate(self.key.index).1.range(self.chunk_length())
     }
 
     /// The expected length in bytes.
     pub(crate) fn length(&self) -> u64 {
-        self.attributes.size.saturating_sub(self.offset()).min(CHUNK)
+        self.range().end - self.range().start
+    }
+
+    /// A run of the same chunk's blocks.
+    pub(crate) fn narrowed(&self, run: Blocks) -> Self {
+        Self { key: parts::key_of(parts::chunk_of(self.key).0, self.chunk_length(), run), ..self.clone() }
     }
 }
 
@@ -85,6 +103,9 @@ pub(crate) trait Ownership: Send + Sync {
 
     /// The number of nodes that own objects.
     fn owners(&self) -> usize;
+
+    /// Whether all nodes know parts of chunks.
+    fn has_parts(&self) -> bool;
 
     /// The source itself. No node learns of the versions in its replies, which must therefore not reach a client.
     fn source(&self) -> &Arc<dyn RemoteSource>;
@@ -157,6 +178,10 @@ impl Ownership for Standalone {
 
     fn owners(&self) -> usize {
         1
+    }
+
+    fn has_parts(&self) -> bool {
+        true
     }
 
     fn source(&self) -> &Arc<dyn RemoteSource> {

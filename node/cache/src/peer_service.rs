@@ -10,6 +10,7 @@
 
 use std::{
     collections::HashMap,
+    ops::Range,
     sync::{Arc, Weak},
     time::{Duration, Instant},
 };
@@ -30,7 +31,10 @@ use forebay_proto::cluster::{
     RingEpoch,
     frame::{ChunkRange, Fetch, Priority, Refusal::Failed},
 };
-use forebay_store::{Cache, ChunkKey, Fill};
+use forebay_store::{
+    Cache, ChunkKey, Fill,
+    internal::parts::{self, Blocks},
+};
 use forebay_vfs::{
     Credentials, FileKind, ObjectId, SourceError,
     internal::Client,
@@ -40,8 +44,8 @@ use futures_util::{FutureExt, future::BoxFuture};
 use parking_lot::RwLock;
 
 use crate::{
-    CachedFile, CachedSource,
-    data::PART_MAX,
+    CHUNK, CachedFile, CachedSource,
+    data::{PART_MAX, is_divisible},
     directory::{CachedName, FetchedPage},
     file::{FileState, MutationOutcome, digest},
     for_client,
@@ -90,7 +94,9 @@ impl CachedSource {
             return None;
         };
         let key = ChunkKey { file: self.attributes.key_of(&object), version: version_id, index };
-        Some((for_client(&user), ChunkSpec { id: object, key, attributes: *attributes, is_stable }))
+        let chunk = ChunkSpec { id: object, key, attributes: *attributes, is_stable };
+        let is_valid = index < parts::FIRST_PART || is_divisible(chunk.attributes.size) && chunk.length() > 0;
+        is_valid.then(|| (for_client(&user), chunk))
     }
 
     /// Fills a chunk for a peer that uses ring epoch `epoch`. Waits for that ring first, because nodes with different
@@ -590,9 +596,9 @@ impl ChunkService {
         self.sources.write().insert(source.data.export, Arc::downgrade(source));
     }
 
-    fn fill_in_flight(&self, key: &ChunkKey) -> Option<BoxFuture<'static, Option<Bytes>>> {
+    fn fill_in_flight(&self, (chunk, range): (ChunkKey, Range<u64>)) -> Option<BoxFuture<'static, Option<Bytes>>> {
         let sources = self.sources.read();
-        sources.values().filter_map(Weak::upgrade).find_map(|source| source.data.fill_in_flight(key))
+        sources.values().filter_map(Weak::upgrade).find_map(|source| source.data.fill_in_flight(chunk, range.clone()))
     }
 
     /// The source with this cluster-wide name.
@@ -614,24 +620,25 @@ impl ChunkService {
         source.fill_for(RequestContext { purpose, ..ctx }, epoch, chunk).await
     }
 
-    /// Provides a chunk from the cache, or from `get` on a miss.
+    /// Provides a range of a chunk or part from the cache, or from `get` on a miss.
     fn provide<'a>(
         &'a self,
-        (key, range): (ChunkKey, ChunkRange),
+        (key, asked): (ChunkKey, ChunkRange),
         get: impl Future<Output = Provided> + Send + 'a,
     ) -> BoxFuture<'a, Provided> {
-        if let Some(bytes) = self.cache.ram(&key) {
-            return std::future::ready(part(&bytes, range)).boxed();
+        let (chunk, range) = locate(key, asked);
+        if let Some(bytes) = self.cache.ram(&chunk) {
+            return std::future::ready(provided(parts::cut(&bytes, Blocks::ALL, &range), asked)).boxed();
         }
         async move {
             // A range from offset 0 may be all of a small file, which the store then declines to read in part.
-            if range.length() as u64 <= PART_MAX
-                && let Some(bytes) = self.cache.get_part(&key, range.offset()..range.offset() + range.length()).await
+            if (key != chunk || asked.length() as u64 <= PART_MAX)
+                && let Some(bytes) = self.cache.get_part(&chunk, range.start as usize..range.end as usize).await
             {
-                return Provided::Data { bytes, eof: false };
+                return provided(bytes, asked);
             }
-            match self.cache.get(&key).await {
-                Some((bytes, _)) => part(&bytes, range),
+            match parts::read(&self.cache, &chunk, &range).await {
+                Some((bytes, _)) => provided(bytes, asked),
                 None => get.await,
             }
         }
@@ -639,11 +646,21 @@ impl ChunkService {
     }
 }
 
-/// The requested range of a chunk.
-fn part(bytes: &Bytes, range: ChunkRange) -> Provided {
-    let end = (range.offset() + range.length()).min(bytes.len());
-    let begin = range.offset().min(end);
-    Provided::Data { bytes: bytes.slice(begin..end), eof: end == bytes.len() && end < range.offset() + range.length() }
+/// The chunk that a key belongs to, and the range in it that is asked of that key's data.
+fn locate(key: ChunkKey, asked: ChunkRange) -> (ChunkKey, Range<u64>) {
+    let (chunk, run) = parts::chunk_of(key);
+    let run = run.range(CHUNK);
+    let at = |offset: usize| run.end.min(run.start + offset as u64);
+    (chunk, at(asked.offset())..at(asked.offset() + asked.length()))
+}
+
+fn provided(bytes: Bytes, asked: ChunkRange) -> Provided {
+    Provided::Data { eof: bytes.len() < asked.length(), bytes }
+}
+
+/// The requested range of a chunk or part.
+fn part(bytes: &Bytes, asked: ChunkRange) -> Provided {
+    provided(parts::cut(bytes, Blocks::ALL, &(asked.offset() as u64..(asked.offset() + asked.length()) as u64)), asked)
 }
 
 fn key_of(fetch: &Fetch) -> Option<ChunkKey> {
@@ -664,8 +681,8 @@ impl ChunkProvider for ChunkService {
             return found.map(move |found| found.map_or(Provided::Miss, |bytes| part(&bytes, fetch.range))).boxed();
         }
         self.provide((key, fetch.range), async move {
-            match self.fill_in_flight(&key) {
-                Some(fill) => fill.await.map_or(Provided::Miss, |bytes| part(&bytes, fetch.range)),
+            match self.fill_in_flight(locate(key, fetch.range)) {
+                Some(fill) => fill.await.map_or(Provided::Miss, |bytes| provided(bytes, fetch.range)),
                 None => Provided::Miss,
             }
         })

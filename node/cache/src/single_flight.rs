@@ -7,11 +7,7 @@
 //! * Dropping the leader frees the key. If it has published no result, its flights return `Unavailable`. A request that
 //!   must outlive its caller therefore moves the leader into a task.
 
-use std::{
-    collections::{HashMap, hash_map::Entry},
-    hash::Hash,
-    sync::Arc,
-};
+use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc};
 
 use forebay_vfs::SourceError;
 use futures_util::{
@@ -24,7 +20,8 @@ use tokio::sync::oneshot;
 /// The result of a request in flight. Every clone receives it.
 pub(crate) type Flight<V> = Shared<BoxFuture<'static, Result<V, SourceError>>>;
 
-type Flights<K, V> = Mutex<HashMap<K, Flight<V>>>;
+type Joined<K, V> = (Vec<(K, Flight<V>)>, Vec<(K, Leader<K, V>)>);
+type Flights<K, V> = Mutex<BTreeMap<K, Flight<V>>>;
 
 /// The flight of a task or channel, which returns `Unavailable` if that ends without a result.
 fn flight_of<V: Clone, E>(
@@ -50,7 +47,7 @@ impl<K, V> Default for SingleFlight<K, V> {
     }
 }
 
-impl<K: Clone + Eq + Hash, V: Clone + Send + 'static> SingleFlight<K, V> {
+impl<K: Clone + Ord, V: Clone + Send + 'static> SingleFlight<K, V> {
     /// The flight for a key, if there is one.
     pub(crate) fn get(&self, key: &K) -> Option<Flight<V>> {
         self.0.lock().get(key).cloned()
@@ -58,26 +55,56 @@ impl<K: Clone + Eq + Hash, V: Clone + Send + 'static> SingleFlight<K, V> {
 
     /// Joins the flight for a key, or begins one. Only the caller that begins it gets the leader.
     pub(crate) fn join(&self, key: K) -> (Flight<V>, Option<Leader<K, V>>) {
-        match self.0.lock().entry(key) {
-            Entry::Occupied(entry) => (entry.get().clone(), None),
-            Entry::Vacant(entry) => {
-                let (sender, receiver) = oneshot::channel();
-                let leader = Leader { flights: self.0.clone(), key: Some(entry.key().clone()), sender: Some(sender) };
-                (entry.insert(flight_of(receiver)).clone(), Some(leader))
-            }
+        let mut flights = self.0.lock();
+        if let Some(flight) = flights.get(&key) {
+            return (flight.clone(), None);
         }
+        let (flight, leader) = self.begin(&mut flights, key);
+        (flight, Some(leader))
+    }
+
+    /// The flights for a range of keys.
+    pub(crate) fn within(&self, keys: RangeInclusive<K>) -> Vec<(K, Flight<V>)> {
+        self.0.lock().range(keys).map(|(key, flight)| (key.clone(), flight.clone())).collect()
+    }
+
+    /// Returns the flights for those keys of a range that `is_wanted` accepts, after it has begun those that `missing`
+    /// names, given the present ones. Also returns the leaders of the new ones.
+    pub(crate) fn join_within(
+        &self,
+        keys: RangeInclusive<K>,
+        is_wanted: impl Fn(&K) -> bool,
+        missing: impl FnOnce(&[(K, Flight<V>)]) -> Vec<K>,
+    ) -> Joined<K, V> {
+        let mut flights = self.0.lock();
+        let present = flights.range(keys).filter(|(key, _)| is_wanted(key));
+        let (mut joined, mut leaders): (Vec<_>, _) =
+            (present.map(|it| (it.0.clone(), it.1.clone())).collect(), Vec::new());
+        for key in missing(&joined) {
+            let (flight, leader) = self.begin(&mut flights, key.clone());
+            joined.push((key.clone(), flight));
+            leaders.push((key, leader));
+        }
+        (joined, leaders)
+    }
+
+    fn begin(&self, flights: &mut BTreeMap<K, Flight<V>>, key: K) -> (Flight<V>, Leader<K, V>) {
+        let (sender, receiver) = oneshot::channel();
+        let flight = flight_of(receiver);
+        flights.insert(key.clone(), flight.clone());
+        (flight, Leader { flights: self.0.clone(), key: Some(key), sender: Some(sender) })
     }
 }
 
 /// The right and the duty to make the request for a key.
-pub(crate) struct Leader<K: Eq + Hash, V> {
+pub(crate) struct Leader<K: Ord, V> {
     flights: Arc<Flights<K, V>>,
     /// `None` once the key is free, when it may belong to another leader.
     key: Option<K>,
     sender: Option<oneshot::Sender<Result<V, SourceError>>>,
 }
 
-impl<K: Eq + Hash, V> Leader<K, V> {
+impl<K: Ord, V> Leader<K, V> {
     /// Delivers the result. Until the leader is dropped, new callers also receive a value, which bridges the time that
     /// it takes to cache it. An error frees the key first, so that a caller's retry begins a new request.
     pub(crate) fn publish(&mut self, result: Result<V, SourceError>) {
@@ -99,7 +126,7 @@ impl<K: Eq + Hash, V> Leader<K, V> {
     }
 }
 
-impl<K: Eq + Hash, V> Drop for Leader<K, V> {
+impl<K: Ord, V> Drop for Leader<K, V> {
     fn drop(&mut self) {
         self.free_key();
     }

@@ -394,7 +394,7 @@ impl Volume for CachedVolume {
         match downcast(dir) {
             Ok(dir) => {
                 let found = self.0.lookup_now(user, dir, name)?;
-                self.0.prefetcher.on_lookup(user, dir, &found);
+                self.0.prefetcher.on_lookup(user, (dir, name), found.as_deref());
                 Some(found.map(|file| file as _))
             }
             Err(error) => Some(Err(error)),
@@ -417,7 +417,7 @@ impl Volume for CachedVolume {
     ) -> Option<Result<(Arc<dyn Object>, u64)>> {
         let dir = downcast(dir).ok()?;
         let (file, change) = self.0.lookup_to_open_now(user, dir, name)?;
-        self.0.prefetcher.on_open(user, dir, &file);
+        self.0.prefetcher.on_open(user, (dir, name), &file);
         Some(Ok((file, change)))
     }
 

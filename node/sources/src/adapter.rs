@@ -2,6 +2,50 @@
 //!
 //! Read-only calls have a deadline, except for `fetch`. Mutations have none.
 
+use std::pin::{Pin, pin};
+
+use forebay_vfs::{
+    ObjectId, SourceError,
+    remote::{DataRead, LookupOptions, LookupResult, RequestContext},
+};
+
+use crate::rpc::flow::{Flow, Transfer};
+
+/// Runs a READ under flow control. Its deadline begins when it is sent.
+pub(crate) async fn read(
+    flow: &Flow,
+    by: &RequestContext,
+    (file, offset, count): (&ObjectId, u64, u32),
+    request: Pin<&mut impl Future<Output = Result<DataRead, SourceError>>>,
+) -> Result<DataRead, SourceError> {
+    let transfer = Transfer { file: Some(*file), offset, bytes: count.into(), purpose: by.purpose };
+    flow.read(transfer, request, |read| read.data.bytes.len() as u64).await
+}
+
+/// Runs a lookup of `count` objects. Their data is piggybacked only if the flow has room.
+pub(crate) async fn lookup<T, F: Future<Output = Result<T, SourceError>>>(
+    flow: &Flow,
+    (by, count, want): (&RequestContext, usize, LookupOptions),
+    request: impl FnOnce(LookupOptions) -> F,
+    delivered: impl FnOnce(&T) -> u64,
+) -> Result<T, SourceError> {
+    let share = (want.read > 0).then(|| flow.try_piggyback(count as u64 * u64::from(want.read), by.purpose)).flatten();
+    let request = pin!(request(LookupOptions { read: if share.is_some() { want.read } else { 0 }, ..want }));
+    match share {
+        Some(share) => share.run(request, delivered).await,
+        None => request.await,
+    }
+}
+
+pub(crate) fn piggybacked_bytes(result: &LookupResult) -> u64 {
+    let data = result.object.as_ref().ok().and_then(|object| object.data.as_ref());
+    data.map_or(0, |data| data.bytes.len() as u64)
+}
+
+pub(crate) fn all_piggybacked_bytes(results: &[Result<LookupResult, SourceError>]) -> u64 {
+    results.iter().flatten().map(piggybacked_bytes).sum()
+}
+
 /// Implements the trait by forwarding to the source's own methods. The body holds the version-specific methods.
 macro_rules! remote_source {
     ($source:ty { $($own:tt)* }) => {
@@ -45,7 +89,7 @@ macro_rules! remote_source {
                 }
 
                 fn load(&self) -> forebay_vfs::remote::SourceLoad {
-                    forebay_vfs::remote::SourceLoad::new(self.engine.counters.shortest_rtt(), false)
+                    self.engine.flow.load()
                 }
 
                 async fn root(&self, by: &RequestContext) -> Result<ObjectInfo, SourceError> {
@@ -58,7 +102,8 @@ macro_rules! remote_source {
                     target: &LookupTarget,
                     want: LookupOptions,
                 ) -> Result<LookupResult, SourceError> {
-                    self.engine.with_deadline(self.lookup_target(by, target, want)).await
+                    let lookup = |want| self.engine.with_deadline(self.lookup_target(by, target, want));
+                    crate::adapter::lookup(&self.engine.flow, (by, 1, want), lookup, crate::adapter::piggybacked_bytes).await
                 }
 
                 async fn lookup_attributes_many(
@@ -67,7 +112,9 @@ macro_rules! remote_source {
                     targets: &[LookupTarget],
                     want: LookupOptions,
                 ) -> Result<Vec<Result<LookupResult, SourceError>>, SourceError> {
-                    self.engine.with_deadline(self.lookup_targets(by, targets, want)).await
+                    let lookup = |want| self.engine.with_deadline(self.lookup_targets(by, targets, want));
+                    let delivered = |results: &Vec<_>| crate::adapter::all_piggybacked_bytes(results);
+                    crate::adapter::lookup(&self.engine.flow, (by, targets.len(), want), lookup, delivered).await
                 }
 
                 async fn parent(&self, by: &RequestContext, dir: &ObjectId) -> Result<ObjectInfo, SourceError> {
@@ -81,7 +128,8 @@ macro_rules! remote_source {
                     offset: u64,
                     count: u32,
                 ) -> Result<DataRead, SourceError> {
-                    self.engine.with_deadline(self.read_data(by, file, offset, count)).await
+                    let read = std::pin::pin!(self.engine.with_deadline(self.read_data(by, file, offset, count)));
+                    crate::adapter::read(&self.engine.flow, by, (file, offset, count), read).await
                 }
 
                 async fn fetch(
@@ -91,7 +139,8 @@ macro_rules! remote_source {
                     offset: u64,
                     count: u32,
                 ) -> Result<DataRead, SourceError> {
-                    self.engine.with_watchdog(self.read_data(by, file, offset, count)).await
+                    let read = std::pin::pin!(self.engine.with_watchdog(self.read_data(by, file, offset, count)));
+                    crate::adapter::read(&self.engine.flow, by, (file, offset, count), read).await
                 }
 
                 async fn write(

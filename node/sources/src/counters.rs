@@ -98,8 +98,6 @@ impl Row {
 /// The state of the connection to a server, which the counters of all its exports show.
 #[derive(Debug)]
 pub(crate) struct ConnectionState {
-    /// In microseconds; `u64::MAX` before the first reply.
-    shortest_rtt: AtomicU64,
     up: AtomicBool,
     /// When `up` last became false, or the connection was created.
     down_since: Mutex<std::time::Instant>,
@@ -117,7 +115,7 @@ impl Default for ConnectionState {
     fn default() -> Self {
         let (up, connections, error, resolver, head, is_settling) = Default::default();
         let down_since = Mutex::new(std::time::Instant::now());
-        Self { shortest_rtt: AtomicU64::new(u64::MAX), up, down_since, connections, error, resolver, head, is_settling }
+        Self { up, down_since, connections, error, resolver, head, is_settling }
     }
 }
 
@@ -257,16 +255,6 @@ impl SourceCounters {
     /// Records the round-trip time of an RPC.
     pub fn replied(&self, kind: Kind, rtt: Duration) {
         self.row(kind).rtt.record(rtt);
-        self.connection
-            .read()
-            .shortest_rtt
-            .fetch_min(u64::try_from(rtt.as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
-    }
-
-    /// The shortest round-trip time of any RPC, including those that set up the connection. Zero before the first.
-    pub(crate) fn shortest_rtt(&self) -> Duration {
-        let micros = self.connection.read().shortest_rtt.load(Ordering::Relaxed);
-        Duration::from_micros(if micros == u64::MAX { 0 } else { micros })
     }
 
     /// Records bytes of file data read.

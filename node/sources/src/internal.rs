@@ -1,16 +1,26 @@
 //! What the node needs of the sources beyond their released interface. Unstable: this module is not covered by the
 //! compatibility promise.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    pin::pin,
+    sync::{Arc, atomic::Ordering},
+};
 
 use forebay_idmap::IdMap;
-use forebay_vfs::SourceError;
+use forebay_vfs::{
+    ObjectId, SourceError,
+    remote::{Purpose, SourceLoad},
+};
 
 pub use crate::resolve::internal::{Head, HeadLog, Member};
 use crate::{
     counters::SourceCounters,
     nfs3::{Nfs3Connection, Nfs3Options},
     nfs4::{Nfs4Connection, Nfs4Options, fence},
+    rpc::{
+        flow::{Flow, Transfer},
+        lanes::Lane,
+    },
 };
 
 /// Ends a connection, and leaves its opens at the server. Returns whether no session remains there.
@@ -53,4 +63,38 @@ pub fn is_settling(counters: &SourceCounters) -> bool {
 /// Runs work for which no client waits. Its calls leave a source idle, so that they begin no quarantine.
 pub fn unattended<F: Future>(work: F) -> impl Future<Output = F::Output> {
     crate::metered::UNATTENDED.scope((), work)
+}
+
+/// The flow control of an NFS source, for a simulated one.
+#[derive(Debug, Default)]
+pub struct SimulatedFlow(Flow);
+
+impl SimulatedFlow {
+    /// Runs a call whose reply has `bytes` of data. A READ names its file and offset.
+    ///
+    /// # Errors
+    /// It is read-ahead, and was refused.
+    pub async fn call(
+        &self,
+        (read, bytes, purpose): (Option<(ObjectId, u64)>, u64, Purpose),
+        reply: impl Future<Output = ()>,
+    ) -> Result<(), SourceError> {
+        let request = pin!(async {
+            let sent = tokio::time::Instant::now();
+            reply.await;
+            self.0.on_reply((if bytes == 0 { Lane::Small } else { Lane::Read }, sent.elapsed()), false, None);
+            Ok(())
+        });
+        let Some((file, offset)) = read else {
+            return match self.0.try_piggyback(bytes, purpose) {
+                Some(share) => share.run(request, |()| bytes).await,
+                None => request.await,
+            };
+        };
+        self.0.read(Transfer { file: Some(file), offset, bytes, purpose }, request, |()| bytes).await
+    }
+
+    pub fn load(&self) -> SourceLoad {
+        self.0.load()
+    }
 }

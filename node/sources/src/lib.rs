@@ -10,13 +10,10 @@ pub mod counters;
 pub mod facts;
 #[doc(hidden)]
 pub mod internal;
-mod latency;
 pub mod local;
 pub mod metered;
 pub mod nfs3;
 pub mod nfs4;
 mod read_only_call;
-mod read_window;
-mod readahead_gate;
 mod resolve;
 mod rpc;

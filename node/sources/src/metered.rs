@@ -32,11 +32,9 @@ use metrics::{Counter, Gauge, counter, gauge};
 use parking_lot::{Mutex, RwLock};
 
 use super::{
+    adapter::{all_piggybacked_bytes, piggybacked_bytes},
     budget::{Budget, BudgetMode, BudgetShare, Charge, Metered, Outlook, Verdict},
-    latency::Latency,
     read_only_call::{CallKey, ReadOnlyCall},
-    read_window::{ReadWindow, SMALL_READ},
-    readahead_gate::ReadAheadGate,
 };
 #[doc(hidden)]
 pub use crate::compat::metered::*;
@@ -52,9 +50,6 @@ pub struct MeteredSource {
     redirect: OnceLock<Redirect>,
     budget: Mutex<Budget>,
     shared: SharedCalls<CallKey>,
-    gate: ReadAheadGate,
-    window: ReadWindow,
-    latency: Mutex<Latency>,
     has_no_quotas: AtomicBool,
     started: Instant,
     /// When the last call began, other than a speculative or an unattended one.
@@ -156,9 +151,6 @@ impl MeteredSource {
             redirect: OnceLock::new(),
             budget: Mutex::new(budget),
             shared: SharedCalls::default(),
-            gate: ReadAheadGate::new(),
-            window: ReadWindow::new(),
-            latency: Mutex::new(Latency::new(Instant::now())),
             has_no_quotas: AtomicBool::new(false),
             started: Instant::now(),
             called: Mutex::default(),
@@ -322,56 +314,33 @@ impl MeteredSource {
         self.inner()
     }
 
-    /// Runs a call, and records its latency if it succeeds.
-    async fn timed<T>(&self, call: impl Future<Output = Result<T>>, is_small: impl FnOnce(&T) -> bool) -> Result<T> {
-        let sent = Instant::now();
-        let reply = call.await?;
-        let now = Instant::now();
-        self.latency.lock().sample(now - sent, is_small(&reply), now);
-        Ok(reply)
-    }
-
-    /// Runs a READ within the read window and the budget.
+    /// Runs a READ within the budget.
     async fn metered_read(
         &self,
         by: &RequestContext,
-        (file, offset, count): (&ObjectId, u64, u32),
+        count: u32,
         read: impl Future<Output = Result<DataRead>>,
     ) -> Result<DataRead> {
         let estimate = reads(count.into());
-        let ticket = self.gate.pass(&self.window, (file, offset, count.into()), by.purpose).await;
-        let share = self.window.admit(file, count.into(), by.purpose).await?;
         self.admit(by, estimate).await?;
-        let length = |read: &DataRead| read.data.bytes.len() as u64;
-        let read = share.run(self.timed(read, |_| false), length).await;
-        let delivered = read.as_ref().map_or(0, length);
-        if let Some(ticket) = ticket {
-            let round_trip = self.latency.lock().base();
-            ticket.complete(delivered, round_trip);
-        }
-        self.settle(estimate, reads(delivered));
+        let read = read.await;
+        self.settle(estimate, reads(read.as_ref().map_or(0, |read| read.data.bytes.len() as u64)));
         read
     }
 
-    /// Runs a lookup of `count` objects. Their data is piggybacked only if the read window has room.
-    async fn metered_lookup<T, F: Future<Output = Result<T>>>(
+    /// Runs a lookup of `count` objects within the budget.
+    async fn metered_lookup<T>(
         &self,
         by: &RequestContext,
         (count, want): (usize, LookupOptions),
-        lookup: impl FnOnce(LookupOptions) -> F,
+        lookup: impl Future<Output = Result<T>>,
         delivered: impl Fn(&T) -> u64,
     ) -> Result<T> {
-        let bytes = count as u64 * u64::from(want.read);
-        let Some(share) = (bytes > 0).then(|| self.window.try_admit(bytes)).flatten() else {
-            self.admit(by, NO_DATA).await?;
-            return self.timed(lookup(LookupOptions { read: 0, ..want }), |_| count == 1).await;
-        };
-        let estimate = Charge { read: bytes, reads: u32::try_from(count).unwrap_or(u32::MAX), ..NO_DATA };
+        let charge = |read| Charge { read, reads: if read == 0 { 0 } else { count as u32 }, ..NO_DATA };
+        let estimate = charge(count as u64 * u64::from(want.read));
         self.admit(by, estimate).await?;
-        let is_small = |result: &T| count == 1 && delivered(result) <= SMALL_READ;
-        let result = share.run(self.timed(lookup(want), is_small), &delivered).await;
-        let read = result.as_ref().map_or(0, delivered);
-        self.settle(estimate, if count == 1 { reads(read) } else { Charge { read, ..estimate } });
+        let result = lookup.await;
+        self.settle(estimate, charge(result.as_ref().map_or(0, delivered)));
         result
     }
 
@@ -397,11 +366,6 @@ fn reads(bytes: u64) -> Charge {
     Charge { read: bytes, reads: u32::from(bytes > 0), ..NO_DATA }
 }
 
-fn piggybacked_bytes(result: &LookupResult) -> u64 {
-    let data = result.object.as_ref().ok().and_then(|object| object.data.as_ref());
-    data.map_or(0, |data| data.bytes.len() as u64)
-}
-
 #[async_trait]
 impl RemoteSource for MeteredSource {
     fn health(&self) -> Health {
@@ -413,14 +377,10 @@ impl RemoteSource for MeteredSource {
     }
 
     fn load(&self) -> SourceLoad {
-        let is_degraded = self.window.is_saturated() || self.health() == Health::Down;
-        let (base, is_congested) = {
-            let latency = self.latency.lock();
-            (latency.base(), latency.is_congested(Instant::now()))
-        };
-        // A node whose peers have served everything so far has only connected to the source.
-        let base = if base.is_zero() { self.inner().map_or(base, |inner| inner.load().round_trip) } else { base };
-        SourceLoad::new(base, is_degraded || is_congested)
+        let mut load = self.inner().map(|inner| inner.load()).unwrap_or_default();
+        load.is_congested |= self.health() == Health::Down;
+        load.is_metered = self.budget.lock().mode() != BudgetMode::None;
+        load
     }
 
     fn sustained_rate(&self) -> Option<f64> {
@@ -510,7 +470,7 @@ impl RemoteSource for MeteredSource {
         target: &LookupTarget,
         want: LookupOptions,
     ) -> Result<LookupResult> {
-        let lookup = |want| async move { self.inner()?.lookup_attributes(by, target, want).await };
+        let lookup = async { self.inner()?.lookup_attributes(by, target, want).await };
         let call = ReadOnlyCall::Lookup(target.clone(), want);
         self.share(by, call, || self.metered_lookup(by, (1, want), lookup, piggybacked_bytes)).await
     }
@@ -524,8 +484,8 @@ impl RemoteSource for MeteredSource {
         if targets.is_empty() {
             return Ok(Vec::new());
         }
-        let lookup = |want| async move { self.inner()?.lookup_attributes_many(by, targets, want).await };
-        let delivered = |result: &Vec<Result<LookupResult>>| result.iter().flatten().map(piggybacked_bytes).sum();
+        let lookup = async { self.inner()?.lookup_attributes_many(by, targets, want).await };
+        let delivered = |results: &Vec<_>| all_piggybacked_bytes(results);
         let call = ReadOnlyCall::LookupMany(targets.to_vec(), want);
         self.share(by, call, || self.metered_lookup(by, (targets.len(), want), lookup, delivered)).await
     }
@@ -537,14 +497,11 @@ impl RemoteSource for MeteredSource {
 
     async fn read(&self, by: &RequestContext, file: &ObjectId, offset: u64, count: u32) -> Result<DataRead> {
         let read = async { self.inner()?.read(by, file, offset, count).await };
-        self.share(by, ReadOnlyCall::Read { file: *file, offset, count }, || {
-            self.metered_read(by, (file, offset, count), read)
-        })
-        .await
+        self.share(by, ReadOnlyCall::Read { file: *file, offset, count }, || self.metered_read(by, count, read)).await
     }
 
     async fn fetch(&self, by: &RequestContext, file: &ObjectId, offset: u64, count: u32) -> Result<DataRead> {
-        self.metered_read(by, (file, offset, count), async { self.inner()?.fetch(by, file, offset, count).await }).await
+        self.metered_read(by, count, async { self.inner()?.fetch(by, file, offset, count).await }).await
     }
 
     async fn keep_open(&self, by: &RequestContext, file: &ObjectId) -> Result<Option<Box<dyn OpenPin>>> {

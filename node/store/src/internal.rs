@@ -1,6 +1,8 @@
 //! What other crates need of the store beyond its released interface. Unstable: this module is not covered by the
 //! compatibility promise.
 
+pub mod parts;
+
 use std::sync::Arc;
 
 use forebay_pages::internal::Account;

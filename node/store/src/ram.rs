@@ -412,6 +412,16 @@ impl Ram {
             .collect()
     }
 
+    /// The cached indices within a range, in the file and version of `key`.
+    pub(crate) fn indices_within(&self, key: &ChunkKey, indices: std::ops::Range<u32>) -> Vec<u32> {
+        let files = self.files(key.file).lock();
+        let listed = files.get(&key.file).map_or(&[][..], |chunks| &chunks[..]);
+        let [from, to] =
+            [indices.start, indices.end].map(|index| listed.partition_point(|it| *it < (key.version, index)));
+        let [first, end] = [indices.start, indices.end].map(|index| ChunkKey { index, ..*key });
+        listed[from..to].iter().map(|(_, index)| *index).chain(self.unread.lock().indices_within(first..end)).collect()
+    }
+
     pub(crate) fn versions(&self, file: u128) -> Vec<u64> {
         let mut versions: Vec<_> = self.files(file).lock().get(&file).into_iter().flatten().map(|it| it.0).collect();
         versions.dedup();

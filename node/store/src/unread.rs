@@ -85,6 +85,10 @@ impl Unread {
         Some(waiting)
     }
 
+    pub(crate) fn indices_within(&self, keys: std::ops::Range<ChunkKey>) -> impl Iterator<Item = u32> {
+        self.chunks.range(keys).map(|(key, _)| key.index)
+    }
+
     /// The key and length of each chunk of a file.
     pub(crate) fn of_file(&self, file: u128) -> Vec<(ChunkKey, u64)> {
         let keys = ChunkKey { file, version: 0, index: 0 }..=ChunkKey { file, version: u64::MAX, index: u32::MAX };

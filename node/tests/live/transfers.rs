@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use forebay_fixtures::ops;
+use forebay_fixtures::{model::pattern, ops};
 use forebay_node::client::{Session, SessionOptions};
-use forebay_proto::nfs4::Stateid;
+use forebay_proto::nfs4::{OpReply, Stateid};
 
 use crate::{
     farm::{Farm, done},
@@ -28,7 +28,13 @@ fn warm() -> Farm {
 }
 
 /// `extra` has further arguments for the last node.
-fn warm_with(mut farm: Farm, extra: &[String]) -> Farm {
+fn warm_with(farm: Farm, extra: &[String]) -> Farm {
+    let farm = started(farm, extra);
+    run(&farm, 0, &["warm", "/tree"]);
+    farm
+}
+
+fn started(mut farm: Farm, extra: &[String]) -> Farm {
     for file in 0..FILES {
         let path = farm.home.path().join(format!("tree/{file}"));
         fs::write(path, vec![file as u8; SIZES[file as usize % 2] as usize]).unwrap();
@@ -36,7 +42,6 @@ fn warm_with(mut farm: Farm, extra: &[String]) -> Farm {
     (0..3).for_each(|node| start(&mut farm, node, if node == 2 { extra } else { &[] }));
     farm.wait_for_ring();
     farm.wait_for_voters();
-    run(&farm, 0, &["warm", "/tree"]);
     farm
 }
 
@@ -75,6 +80,37 @@ async fn restart_moves_nothing_and_drain_moves_the_disk() {
     farm.wait_for_ring();
     farm.wait("the others have all chunks", || stored_chunks(&farm, 0) + stored_chunks(&farm, 1) == FILES);
     assert_eq!(read_all(&farm, 0).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn parts_of_chunks_survive_a_restart_and_a_drain() {
+    let mut farm = Farm::new(3);
+    farm.options = "no_root_squash,prefetch=off";
+    fs::write(farm.home.path().join("tree/large"), pattern(100 << 20)).unwrap();
+    let mut farm = started(farm, &[]);
+    // This returns once the version of a later file is stable.
+    run(&farm, 0, &["warm", "/tree/0"]);
+    let (content, sent) =
+        (pattern(100 << 20), |farm: &Farm| sum(&farm.source_metrics(), "forebay_nfs_read_bytes_total"));
+    let read_parts = async |farm: &Farm, node: usize| {
+        let (before, options) = (sent(farm), SessionOptions::new(farm.nfs(node), format!("reader {node}"), 0, 0));
+        let session = Session::open(&options).await.unwrap();
+        for offset in (0..100).map(|chunk| (chunk << 20) + 300_001) {
+            let read = ops::read(Stateid::ANONYMOUS, offset as u64, 999);
+            let replies = done(&session, ops::at_then("/tree/large", [read])).await;
+            let Some(OpReply::Read(Ok(read))) = replies.last() else { panic!("{replies:?}") };
+            assert!(read.data.as_bytes()[..] == content[offset..offset + 999]);
+        }
+        sent(farm) - before
+    };
+    assert_eq!(read_parts(&farm, 2).await, 100 * (64 << 10));
+    farm.nodes[2].take().unwrap().terminate();
+    start(&mut farm, 2, &[]);
+    farm.wait_for_ring();
+    run(&farm, 2, &["drain"]);
+    farm.nodes[2] = None;
+    farm.wait_for_ring();
+    assert_eq!(read_parts(&farm, 0).await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -252,6 +252,10 @@ pub enum Health {
     Down,
 }
 
+/// Unstable. The bytes per second that a source is taken to deliver, as far as its replies do not show otherwise.
+#[doc(hidden)]
+pub const ASSUMED_RATE: f64 = 32e6;
+
 /// How far away and how busy a source is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -260,11 +264,18 @@ pub struct SourceLoad {
     pub round_trip: Duration,
     /// The source has slowed down, so it must get no speculative requests.
     pub is_congested: bool,
+    /// Unstable. The bytes that it could deliver in a round trip, beside those that clients wait for.
+    #[doc(hidden)]
+    pub spare: u64,
+    /// Unstable. Each byte costs money or burst credit, so nothing is spare for guesses.
+    #[doc(hidden)]
+    pub is_metered: bool,
 }
 
 impl SourceLoad {
     pub fn new(round_trip: Duration, is_congested: bool) -> Self {
-        Self { round_trip, is_congested }
+        let spare = (ASSUMED_RATE * round_trip.as_secs_f64()) as u64;
+        Self { round_trip, is_congested, spare, is_metered: false }
     }
 }
 

@@ -16,10 +16,18 @@ pub(super) fn of(tree: &Path, steps: &[Step]) -> Result<String> {
         _ => None,
     });
     paths.extend(root);
+    // The filehandles that have been returned since the client last had no call in flight.
+    let mut recent = HashMap::new();
     for step in steps.iter().skip(1) {
         let [Op::PutFh(put), ops @ ..] = &step.ops[..] else { continue };
         let Some(path) = paths.get(&put.handle).cloned() else { continue };
+        // Replies can come in another order in a replay, and a call cannot precede its filehandle.
+        let beside = if recent.contains_key(&put.handle) { 0 } else { step.beside };
+        if beside == 0 {
+            recent.clear();
+        }
         follow(path.clone(), step, &mut paths);
+        follow(path.clone(), step, &mut recent);
         let below = |name: &[u8]| format!("{path}/{}", name.escape_ascii());
         let call = ops.iter().find_map(|op| match op {
             Op::Lookup(lookup) => Some(format!("lookup {}", below(&lookup.name))),
@@ -33,7 +41,7 @@ pub(super) fn of(tree: &Path, steps: &[Step]) -> Result<String> {
             _ => None,
         });
         let other = || if matches!(ops, [Op::GetAttr(_)]) { format!("getattr {path}") } else { String::from("state") };
-        writeln!(text, "{} {}", step.beside, call.unwrap_or_else(other))?;
+        writeln!(text, "{beside} {}", call.unwrap_or_else(other))?;
     }
     Ok(text.replace(" ./", " "))
 }

@@ -2,7 +2,7 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -21,6 +21,8 @@ use super::{
 /// The number of chunks for which a recent fetch from a peer is recorded.
 const RECENT_SLOTS: usize = 32 << 10;
 
+pub(crate) type Condition = Box<dyn Fn() -> bool + Send + Sync>;
+
 /// The access of a [`CachedSource`] to the rest of its cluster.
 #[derive(Clone)]
 pub struct ClusterContext {
@@ -28,6 +30,8 @@ pub struct ClusterContext {
     pub source: Arc<ClusterSource>,
     pub chunks: Arc<dyn ChunkPeers>,
     pub(super) search: Arc<Search>,
+    /// Without it, nodes exchange only whole chunks.
+    pub(crate) has_parts: Arc<OnceLock<Condition>>,
 
     /// Hashes of chunks that were recently fetched from peers. A chunk that is fetched again is also cached on NVMe.
     recent: Arc<[AtomicU64]>,
@@ -38,7 +42,7 @@ impl ClusterContext {
         let recent = (0..RECENT_SLOTS).map(|_| AtomicU64::new(0)).collect();
         let search = Search::new(source.coherence().clone(), chunks.clone());
         source.search_with(search.clone());
-        Self { source, chunks, search, recent }
+        Self { source, chunks, search, has_parts: Arc::default(), recent }
     }
 
     pub fn coherence(&self) -> &Arc<Coherence> {

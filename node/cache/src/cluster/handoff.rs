@@ -18,7 +18,6 @@ use forebay_store::{Cache, ChunkKey, Placement, ResidentChunk};
 use futures_util::{StreamExt as _, future::join_all};
 use serde::{Deserialize, Serialize};
 
-use crate::CHUNK;
 use crate::ChunkPeers;
 use crate::PeerFetch;
 
@@ -122,7 +121,7 @@ impl Handler for HandoffReceiver {
 pub async fn hand_off(cluster: &Cluster, coherence: &Coherence, cache: &Cache) -> usize {
     let mut by_owner: HashMap<NodeId, Vec<ResidentChunk>> = HashMap::new();
     for chunk in cache.in_ram() {
-        let offset = u64::from(chunk.key.index) * CHUNK;
+        let offset = super::layout::chunk_offset(chunk.key.index);
         if let Route::At(node) = coherence.data_route(FileKey::of_digest(chunk.key.file), offset) {
             by_owner.entry(node).or_default().push(chunk);
         }

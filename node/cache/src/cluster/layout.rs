@@ -25,7 +25,12 @@ const COPIES_PER_STRIPE: u64 = 2;
 pub(super) type Place = (FileKey, Stripe);
 
 pub(super) fn place_of(file: u128, index: u32) -> Place {
-    (FileKey::of_digest(file), Stripe::of(u64::from(index) * CHUNK))
+    (FileKey::of_digest(file), Stripe::of(chunk_offset(index)))
+}
+
+/// Where the chunk begins that has this index, or whose part has.
+pub(super) fn chunk_offset(index: u32) -> u64 {
+    u64::from(forebay_store::internal::parts::locate(index).0) * CHUNK
 }
 
 /// Counts the bytes that arrive from nodes in other zones.

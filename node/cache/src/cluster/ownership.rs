@@ -69,6 +69,10 @@ impl Ownership for ClusterContext {
         self.coherence().ring_size().unwrap_or(1)
     }
 
+    fn has_parts(&self) -> bool {
+        self.has_parts.get().is_some_and(|has_parts| has_parts())
+    }
+
     fn source(&self) -> &Arc<dyn RemoteSource> {
         self.source.direct()
     }

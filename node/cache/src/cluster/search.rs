@@ -17,23 +17,22 @@ use forebay_cluster::{
 };
 use forebay_coherence::{coherence::Coherence, messages::TARGETS_MAX};
 use forebay_meta::state::NodeId;
-use forebay_store::{Cache, ChunkKey};
+use forebay_store::{Cache, ChunkKey, internal::parts};
 use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    layout::{CrossZoneMeter, Layout, place_of},
+    layout::{CrossZoneMeter, Layout, chunk_offset, place_of},
     transport::{ChunkPeers, PeerFetch, hedge_after},
 };
-use crate::CHUNK;
 
 /// The time between two probes of a node that does not respond.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a node is left out after a fetch from it has timed out. A probe would not show that its disk is slow.
 const SLOW_FOR: Duration = Duration::from_secs(10);
 
-/// A chunk of a file, in one version or in any.
+/// A chunk or part of a file, in one version or in any.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Wanted {
     pub(super) file: u128,
@@ -63,7 +62,10 @@ pub(super) struct HoldingsService(pub(super) Arc<Cache>);
 impl Service<Holdings> for HoldingsService {
     async fn handle(&self, _from: NodeId, Holdings(wanted): Holdings) -> Option<Held> {
         let find = |&Wanted { file, index, version }: &Wanted| match version {
-            Some((version, length)) => self.0.contains(&ChunkKey { file, version, index }).map(|_| (version, length)),
+            Some((version, length)) => {
+                let (chunk, run) = parts::chunk_of(ChunkKey { file, version, index });
+                parts::held(&self.0, &chunk).contains(run).then_some((version, length))
+            }
             None => self.0.any_version(file, index),
         };
         (wanted.len() <= TARGETS_MAX).then(|| wanted.iter().map(find).collect())
@@ -135,7 +137,7 @@ impl Search {
         let mut holders = vec![Vec::<Holder>::new(); wanted.len()];
         let Some(layout) = Layout::of(&self.coherence) else { return holders };
         let recent =
-            |it: &Wanted| self.coherence.former_data_owners(place_of(it.file, it.index).0, u64::from(it.index) * CHUNK);
+            |it: &Wanted| self.coherence.former_data_owners(place_of(it.file, it.index).0, chunk_offset(it.index));
         let mut by_node = BTreeMap::<NodeId, Vec<usize>>::new();
         for (at, it) in wanted.iter().enumerate().take(TARGETS_MAX) {
             for node in layout.holders(place_of(it.file, it.index), recent(it)) {

@@ -115,7 +115,7 @@ impl DataCache {
         let Some(before) = before.filter(|_| self.context.options().atime && !self.atimes.is_recent(file.key())) else {
             return;
         };
-        let Some(permit) = self.try_read_ahead() else { return };
+        let Some(permit) = self.try_read_ahead(crate::CHUNK) else { return };
         if !self.atimes.try_begin_read() {
             return;
         }

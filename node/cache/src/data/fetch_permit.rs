@@ -4,21 +4,20 @@ use std::{future::Future, pin::Pin, time::Duration};
 
 use forebay_pages::internal::{Account, Charge};
 
-use super::CHUNK_BYTES;
-
-/// A fetch that takes longer waits for the source, not for the cache. The source's read window bounds those.
+/// A fetch that takes longer waits for the source, not for the cache. Flow control bounds those.
 const SLOW_FETCH: Duration = Duration::from_secs(1);
 
-/// The right to hold one fetched chunk in memory until the cache takes it.
+/// The right to hold one fetched chunk or part in memory until the cache takes it.
 #[derive(Debug)]
 pub(crate) struct FetchPermit {
     account: Account,
+    bytes: u64,
     charge: Option<Charge>,
 }
 
 impl FetchPermit {
-    pub(crate) async fn acquire(account: &Account) -> Self {
-        Self { account: account.clone(), charge: Some(account.charge(CHUNK_BYTES).await) }
+    pub(crate) async fn acquire(account: &Account, bytes: u64) -> Self {
+        Self { account: account.clone(), bytes, charge: Some(account.charge(bytes as usize).await) }
     }
 
     /// Runs a fetch, and releases the permit if it is slow. The fetch is boxed, so that it takes no memory while its task
@@ -34,7 +33,7 @@ impl FetchPermit {
     /// Waits for the permit if a slow fetch has released it.
     pub(crate) async fn reacquire(&mut self) {
         if self.charge.is_none() {
-            *self = Self::acquire(&self.account).await;
+            *self = Self::acquire(&self.account, self.bytes).await;
         }
     }
 }
@@ -42,6 +41,7 @@ impl FetchPermit {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::data::CHUNK_BYTES;
 
     #[tokio::test]
     async fn stuck_fetch_does_not_block_others() {

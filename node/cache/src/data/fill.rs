@@ -1,4 +1,4 @@
-//! Where a missing chunk comes from. Its stripe owner fills it, from any node that has it or else from the source, and other
+//! Where missing data comes from. Its stripe owner fills it, from any node that has it or else from the source, and other
 //! nodes fetch it from there.
 //!
 //! Invariant: while the stripe owner is reachable and responsive, only it reads from the source. Otherwise it is
@@ -7,66 +7,78 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use forebay_store::{ChunkKey, Fill, Placement};
+use forebay_store::{
+    ChunkKey, Fill, Placement,
+    internal::parts::{self, Blocks},
+};
 use forebay_telemetry::trace;
 use forebay_vfs::{
     SourceError,
     remote::{Purpose, RequestContext},
 };
-use futures_util::{FutureExt, future::BoxFuture};
+use futures_util::{
+    FutureExt,
+    future::{BoxFuture, join_all},
+};
 
-use super::{ChunkTarget, DataCache, Intent, fetch_permit::FetchPermit};
+use super::{
+    ChunkTarget, DataCache, Intent, chunk_length,
+    fetch_permit::FetchPermit,
+    flights::{Fetched, Leader, Reuse},
+};
 use crate::{
     CachedFile,
     file::ChunkOrigin,
     ownership::{ChunkSpec, OwnerFetch},
     policy::version_of,
-    single_flight::Leader,
 };
 
-/// The data that was obtained for a chunk.
-#[derive(Clone, Debug)]
-pub(crate) struct Fetched {
-    pub(super) bytes: Bytes,
-    /// The bytes are the complete chunk of the requested version.
-    matches: bool,
-    pub(super) origin: ChunkOrigin,
-}
+/// Fills have no mutation epoch, since peers have other ones.
+const ANY_EPOCH: u64 = 0;
 
-/// A fetched chunk that is to be cached.
+/// A fetched chunk or part that is to be cached.
 pub(super) struct ToCache {
     key: ChunkKey,
+    /// The size of the file in the key's version.
+    size: u64,
     bytes: Bytes,
+    origin: ChunkOrigin,
     placement: Placement,
-    /// The fill, which others can join until the chunk is cached.
-    _fill: Option<Leader<ChunkKey, Fetched>>,
+    /// The fill, which others can join until the data is cached.
+    _fill: Option<Leader>,
 }
 
-type Outcome = (Result<Fetched, SourceError>, Option<ToCache>);
+type Outcome = (Result<Fetched, SourceError>, Vec<ToCache>);
 
 impl DataCache {
-    /// Obtains a chunk for a client or an operator of this node.
-    pub(super) async fn fetch_chunk(&self, ctx: &RequestContext, file: &CachedFile, target: ChunkTarget) -> Outcome {
+    /// Obtains a run of a chunk's blocks for a client or an operator of this node.
+    pub(super) async fn fetch_run(
+        &self,
+        ctx: &RequestContext,
+        file: &CachedFile,
+        (target, run): (ChunkTarget, Blocks),
+    ) -> Outcome {
         let chunk = {
             let state = file.state();
             let is_stable = state.version.is_stable() && state.version_id() == target.key.version;
-            ChunkSpec { id: file.id(), key: target.key, attributes: state.attributes.clone(), is_stable }
+            ChunkSpec { id: file.id(), key: target.key_of(run), attributes: state.attributes.clone(), is_stable }
         };
         if version_of(&chunk.attributes) != target.version {
             // The file has changed meanwhile, so the data must not be cached.
-            let read = self.read_from_source(ctx, file, chunk.offset(), target.length as u32).await;
-            return (read.map(|bytes| Fetched { bytes, matches: false, origin: ChunkOrigin::Source }), None);
+            let read = self.read_from_source(ctx, file, chunk.offset(), run.bytes(target.length) as u32).await;
+            return (read.map(|bytes| Fetched { bytes, matches: false, origin: ChunkOrigin::Source }), Vec::new());
         }
         let (fetched, to_cache) =
             match self.context.ownership.fetch_from_owner(ctx, &chunk, &self.context.counters).await {
                 // No client of this node is waiting for it.
                 OwnerFetch::Data { bytes, .. } if target.intent == Intent::Written => {
-                    (Ok(Fetched { bytes, matches: true, origin: ChunkOrigin::Peer }), None)
+                    (Ok(Fetched { bytes, matches: true, origin: ChunkOrigin::Peer }), Vec::new())
                 }
                 OwnerFetch::Data { bytes, is_repeated } => {
                     let is_hot =
                         || is_repeated && !self.cache.is_partly_pinned(chunk.key.file) && self.cache.has_spare_room();
-                    self.of_peer(&chunk, bytes, chunk.is_stable && (target.intent == Intent::Pin || is_hot()))
+                    let is_durable = chunk.is_stable && (target.intent == Intent::Pin || is_hot());
+                    self.obtained(&chunk, bytes, ChunkOrigin::Peer, is_durable)
                 }
                 OwnerFetch::Mine => match self.fill(ctx, &chunk, Some(file)).await {
                     // The joined fill may have been refused as read-ahead, or denied to another user.
@@ -79,41 +91,55 @@ impl DataCache {
             && target.intent == Intent::Read
         {
             self.context.counters.peer_bytes.increment(bytes.len() as u64);
-            let mut state = file.state();
-            if state.is_unread(chunk.key.index) {
-                state.set_unread_origin(chunk.key.index, ChunkOrigin::Peer);
-            }
+            file.state().set_unread_origin(chunk.key.index, ChunkOrigin::Peer);
         }
         (fetched.map_err(|error| self.attributes.mark_if_stale(file, error)), to_cache)
     }
 
-    /// Caches a fetched chunk. `permit` is held until the cache has room for it.
-    pub(super) async fn store(&self, to_cache: Option<ToCache>, fill: Fill, mut permit: FetchPermit) {
-        if let Some(chunk) = to_cache {
+    /// Caches fetched data. `permit` is held until the cache has room for it.
+    pub(super) async fn store(&self, to_cache: Vec<ToCache>, fill: Fill, mut permit: FetchPermit) {
+        for it in &to_cache {
             permit.reacquire().await;
-            Box::pin(self.insert_chunk(chunk.key, chunk.bytes.clone(), chunk.placement, fill)).await;
+            Box::pin(self.insert_chunk(it.key, it.bytes.clone(), it.placement, fill)).await;
+        }
+        if let Some(last) = to_cache.last() {
+            Box::pin(self.merge_parts(last, fill)).await;
         }
     }
 
-    fn to_cache(&self, key: ChunkKey, bytes: &Bytes, durable: bool) -> ToCache {
-        ToCache { key, bytes: bytes.clone(), placement: self.placement(durable), _fill: None }
+    /// Replaces the parts of the chunk that `added` belongs to by the whole chunk, once all of that is cached.
+    async fn merge_parts(&self, added: &ToCache, fill: Fill) {
+        let (cache, (chunk, _)) = (&self.cache, parts::chunk_of(added.key));
+        let whole = 0..chunk_length(added.size, chunk.index.into());
+        if cache.contains(&chunk).is_none() {
+            let bytes = parts::read_unnoticed(cache, &chunk, &whole).await;
+            let Some(bytes) = bytes.filter(|bytes| bytes.len() as u64 == whole.end) else { return };
+            cache.admit(chunk, bytes, added.placement, if fill == Fill::Warm { fill } else { Fill::Read }).await;
+        }
+        let (cache, merged) = (cache.clone(), parts::of(cache, &chunk));
+        if !merged.is_empty() {
+            // A removal waits for a store that is recovering.
+            tokio::spawn(async move { join_all(merged.iter().map(|part| cache.remove(part))).await });
+        }
     }
 
-    fn of_peer(&self, chunk: &ChunkSpec, bytes: Bytes, durable: bool) -> Outcome {
-        let to_cache = self.to_cache(chunk.key, &bytes, durable);
-        (Ok(Fetched { bytes, matches: true, origin: ChunkOrigin::Peer }), Some(to_cache))
+    /// The outcome for data of the requested version.
+    fn obtained(&self, chunk: &ChunkSpec, bytes: Bytes, origin: ChunkOrigin, durable: bool) -> Outcome {
+        let (key, size, placement) = (chunk.key, chunk.attributes.size, self.placement(durable));
+        let to_cache = ToCache { key, size, bytes: bytes.clone(), origin, placement, _fill: None };
+        (Ok(Fetched { bytes, matches: true, origin }), vec![to_cache])
     }
 
-    /// Reads from the source for a waiting client. The chunk is cached in RAM, where a retry finds it.
+    /// Reads from the source for a waiting client. The data is cached in RAM, where a retry finds it.
     async fn bypass_owner(&self, ctx: &RequestContext, chunk: &ChunkSpec) -> Outcome {
         if ctx.purpose == Purpose::Ahead {
-            return (Err(SourceError::Unavailable), None);
+            return (Err(SourceError::Unavailable), Vec::new());
         }
-        self.read_chunk(ctx, chunk, None, false).await
+        self.read_at_source(ctx, chunk, None, false).await
     }
 
-    /// Reads a chunk from the source. The reply also revalidates `file` if this node is its owner.
-    async fn read_chunk(
+    /// The reply also revalidates `file` if this node is its owner.
+    async fn read_at_source(
         &self,
         ctx: &RequestContext,
         chunk: &ChunkSpec,
@@ -123,62 +149,74 @@ impl DataCache {
         let stamp = self.attributes.stamp_request();
         let (attributes, bytes) = match self.context.ownership.read_at_source(ctx, chunk).await {
             Ok(read) => (read.attributes, read.data.bytes),
-            Err(error) => return (Err(error), None),
+            Err(error) => return (Err(error), Vec::new()),
         };
         self.atimes.record_read(chunk.key.file);
-        let length = bytes.len() as u64;
+        let (length, size, origin) = (bytes.len() as u64, attributes.size, ChunkOrigin::Source);
         let matches = version_of(&attributes) == version_of(&chunk.attributes) && length == chunk.length();
         let slot = match file.filter(|file| self.context.ownership.is_owner(file.cluster_key())) {
             Some(file) => {
                 let stamp = self.attributes.stamp_reply(stamp, &Default::default(), file.cluster_key());
-                self.cache_slot(file, &attributes, stamp, chunk.key.index.into(), length)
+                self.cache_slot(file, &attributes, stamp, chunk.key.index, length)
             }
             None => (matches && length > 0).then_some((chunk.key, durable)),
         };
-        let to_cache = slot.map(|(key, durable)| self.to_cache(key, &bytes, durable));
-        (Ok(Fetched { bytes, matches, origin: ChunkOrigin::Source }), to_cache)
+        let to_cache = |(key, durable)| ToCache {
+            key,
+            size,
+            bytes: bytes.clone(),
+            origin,
+            placement: self.placement(durable),
+            _fill: None,
+        };
+        let to_cache = slot.map(to_cache).into_iter().collect();
+        (Ok(Fetched { bytes, matches, origin }), to_cache)
     }
 
-    /// Fills a chunk that this node owns. Returns `true` if it joined a fill in flight. The caller must be a task that
-    /// is not cancelled.
+    /// Fills data that this node owns, as far as it is neither cached nor in flight. Returns `true` if it joined a fill.
+    /// The caller must be a task that is not cancelled.
     async fn fill(&self, ctx: &RequestContext, chunk: &ChunkSpec, file: Option<&CachedFile>) -> (Outcome, bool) {
-        let (fill, leader) = self.fills.join(chunk.key);
-        let Some(mut leader) = leader else { return ((fill.await, None), true) };
-        let (fetched, to_cache) = self.run_fill(ctx, chunk, file).await;
-        leader.publish(fetched.clone());
-        ((fetched, to_cache.map(|chunk| ToCache { _fill: Some(leader), ..chunk })), false)
+        let (key, range) = (parts::chunk_of(chunk.key).0, chunk.range());
+        let (plan, leaders) = self.fills.plan(&self.cache, (key, ANY_EPOCH), Blocks::covering(&range), Reuse::Blocks);
+        let lead = async |(run, mut leader): (Blocks, Leader)| {
+            let (fetched, mut to_cache) = self.run_fill(ctx, &chunk.narrowed(run), file).await;
+            leader.publish(fetched);
+            to_cache.pop().map(|it| ToCache { _fill: Some(leader), ..it })
+        };
+        let mut to_cache: Vec<_> = join_all(leaders.into_iter().map(lead)).await.into_iter().flatten().collect();
+        let is_only_parts = || key == chunk.key && plan.runs().next().is_none() && self.cache.contains(&key).is_none();
+        let (fetched, more) = match plan.assemble(&self.cache, &range).await {
+            // A transfer has brought the last part.
+            Ok(Some((it, _))) if is_only_parts() => self.obtained(chunk, it.bytes, it.origin, chunk.is_stable),
+            Ok(Some((fetched, _))) => (Ok(fetched), Vec::new()),
+            Ok(None) => Box::pin(self.run_fill(ctx, chunk, file)).await,
+            Err(error) => (Err(error), Vec::new()),
+        };
+        to_cache.extend(more);
+        ((fetched, to_cache), plan.has_joined())
     }
 
     async fn run_fill(&self, ctx: &RequestContext, chunk: &ChunkSpec, file: Option<&CachedFile>) -> Outcome {
-        // Another fill may have completed since the caller's cache miss.
-        if self.cache.contains(&chunk.key).is_some()
-            && let Some((bytes, _)) = self.cache.get(&chunk.key).await
-            && bytes.len() as u64 == chunk.length()
-        {
-            return (Ok(Fetched { bytes, matches: true, origin: ChunkOrigin::Source }), None);
-        }
         if chunk.is_stable
             && let Some(bytes) = self.context.ownership.fetch_from_any_peer(chunk).await
         {
-            return self.of_peer(chunk, bytes, true);
+            return self.obtained(chunk, bytes, ChunkOrigin::Peer, true);
         }
-        self.read_chunk(ctx, chunk, file, chunk.is_stable).await
+        self.read_at_source(ctx, chunk, file, chunk.is_stable).await
     }
 
-    /// Fills a chunk for a peer. Returns `None` if the source has another version.
+    /// Fills a chunk or part for a peer. Returns `None` if the source has another version.
     pub(crate) async fn fill_for_peer(
         self: &Arc<Self>,
         ctx: RequestContext,
         chunk: ChunkSpec,
     ) -> Result<Option<Bytes>, SourceError> {
-        let mut permit = FetchPermit::acquire(&self.memory.fills).await;
+        let mut permit = FetchPermit::acquire(&self.memory.fills, chunk.length()).await;
         let (this, (reply, replied)) = (self.clone(), tokio::sync::oneshot::channel());
         tokio::spawn(trace::propagate(async move {
             // If a joined fill fails for another user, the peer reads from the source with its own user's credentials.
             let ((fetched, to_cache), _) = permit.during(Box::pin(this.fill(&ctx, &chunk, None))).await;
-            if let (Ok(fetched), Some(_)) = (&fetched, &to_cache) {
-                this.count_passed(fetched.origin, fetched.bytes.len() as u64);
-            }
+            to_cache.iter().for_each(|it| this.count_passed(it.origin, it.bytes.len() as u64));
             // The peer may have stopped waiting.
             let _ = reply.send(fetched.map(|fetched| fetched.matches.then_some(fetched.bytes)));
             this.store(to_cache, Fill::Read, permit).await;
@@ -193,9 +231,15 @@ impl DataCache {
         if origin == ChunkOrigin::Source { &counters.source_bytes } else { &counters.peer_bytes }.increment(bytes);
     }
 
-    /// The result of the fill in flight for a chunk, if there is one.
-    pub(crate) fn fill_in_flight(&self, key: &ChunkKey) -> Option<BoxFuture<'static, Option<Bytes>>> {
-        let fill = self.fills.get(key)?;
-        Some(async move { fill.await.ok().filter(|filled| filled.matches).map(|filled| filled.bytes) }.boxed())
+    /// A range of a chunk, once the fill in flight that has all of it has ended.
+    pub(crate) fn fill_in_flight(
+        &self,
+        chunk: ChunkKey,
+        range: std::ops::Range<u64>,
+    ) -> Option<BoxFuture<'static, Option<Bytes>>> {
+        let (run, fill) = self.fills.of((chunk, ANY_EPOCH)).find(|(run, _)| run.contains(Blocks::covering(&range)))?;
+        Some(
+            async move { fill.await.ok().filter(|it| it.matches).map(|it| parts::cut(&it.bytes, run, &range)) }.boxed(),
+        )
     }
 }

@@ -1,12 +1,13 @@
-//! File data: reads from RAM or NVMe, coalesced fetches on a miss, and read-ahead.
+//! File data: reads from RAM or NVMe, coalesced fetches of the missing blocks, and read-ahead.
 
 mod atime;
 mod confirmation;
 mod fetch_permit;
 mod fill;
+mod flights;
 mod open;
-mod parts;
 mod prefetch;
+mod small_reads;
 
 use std::{
     ops::Range,
@@ -14,18 +15,25 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-use bytes::{Buf, Bytes, BytesMut};
-use forebay_store::internal::FetchMemory;
+use bytes::{Buf, Bytes};
+use forebay_store::internal::{
+    FetchMemory,
+    parts::{self, Blocks},
+};
 use forebay_store::{Cache, ChunkKey, Fill, Placement, Tier};
 use forebay_telemetry::trace;
 use forebay_vfs::{
     Credentials, FileAttributes, SourceError,
     remote::{Data, Purpose, RequestContext},
 };
-use tokio::sync::Semaphore;
 
-use self::{atime::AtimeTracker, fetch_permit::FetchPermit, fill::Fetched, parts::Touches};
-pub(crate) use self::{parts::PART_MAX, prefetch::Guess};
+use self::{
+    atime::AtimeTracker,
+    fetch_permit::FetchPermit,
+    flights::{Flights, Plan, Reuse},
+    small_reads::Touches,
+};
+pub(crate) use self::{prefetch::Guess, small_reads::PART_MAX};
 use crate::{
     CHUNK, WaitCause,
     attributes::AttributeCache,
@@ -33,9 +41,9 @@ use crate::{
     file::{CachedFile, ChunkOrigin, Freshness, ReplyOrigin, RequestStamp, Validated},
     for_client,
     freshness::Operation,
-    policy::version_of,
+    policy::{SMALL_FILE_MAX, version_of},
     prefetch::ledger::Item,
-    single_flight::{Flight, SingleFlight},
+    single_flight::SingleFlight,
     version::Version,
 };
 
@@ -50,7 +58,6 @@ const READAHEAD_SHARE: u64 = 32;
 /// The lower bound of the read-ahead limit, however little RAM there is.
 const READAHEAD_MIN: u64 = 4;
 
-/// What a chunk in flight is charged.
 const CHUNK_BYTES: usize = CHUNK as usize;
 
 /// The number of chunks that may be in flight or waiting to be cached, given `ram` bytes for data. If the disk is
@@ -75,6 +82,27 @@ pub(crate) struct ChunkTarget {
     pub(crate) version: u64,
     pub(crate) intent: Intent,
     fill: Fill,
+    /// Otherwise it is only fetched whole.
+    has_parts: bool,
+}
+
+impl ChunkTarget {
+    fn all(&self) -> Blocks {
+        Blocks::covering(&(0..self.length))
+    }
+
+    /// The blocks to fetch for a range of the chunk.
+    fn blocks_for(&self, range: &Range<u64>) -> Blocks {
+        if self.has_parts { Blocks::covering(range) & self.all() } else { self.all() }
+    }
+
+    fn key_of(&self, run: Blocks) -> ChunkKey {
+        parts::key_of(self.key, self.length, run)
+    }
+
+    fn scope(&self) -> flights::Scope {
+        (self.key, self.epoch)
+    }
 }
 
 /// Why a chunk is fetched.
@@ -103,25 +131,19 @@ pub(crate) struct DataCache {
     pub(crate) cache: Arc<Cache>,
     /// The number under which the chunk store accounts for this export's data.
     pub(crate) export: u64,
-    /// Fetches in flight, by chunk and mutation epoch: a fetch that began before a mutation is not joined after it.
-    fetching: SingleFlight<(ChunkKey, u64), Fetched>,
+    fetching: Flights,
     /// The fills in flight for chunks that this node owns, which peers join too.
-    fills: SingleFlight<ChunkKey, Fetched>,
+    fills: Flights,
     /// The opens that fetch the data of a small file, by its key.
     piggybacks: SingleFlight<u128, ()>,
     atimes: AtimeTracker,
-    /// Isolated small reads, and those of them that went to the source.
     touches: Touches,
-    misses: Touches,
-    has_store: bool,
     /// The bytes of small files that are being prefetched.
     guessing: Arc<AtomicU64>,
     /// This export's part of the node's memory for chunks in flight.
     memory: FetchMemory,
     /// The number of chunks that one export may read ahead.
     readahead_limit: usize,
-    /// Permits for the chunks of whole-file fetches, which also count as read-ahead.
-    whole_file_permits: Arc<Semaphore>,
 }
 
 impl DataCache {
@@ -132,29 +154,25 @@ impl DataCache {
         export: u64,
         url: &str,
     ) -> Self {
-        let stats = cache.stats();
-        let ram = stats.ram.capacity;
+        let ram = cache.stats().ram.capacity;
         let memory = FetchMemory::of_export(&cache, fetch_limit(ram) * CHUNK_BYTES, readahead_limit(ram) * CHUNK_BYTES);
         Self {
             context,
             attributes,
             cache,
             export,
-            fetching: SingleFlight::default(),
-            fills: SingleFlight::default(),
+            fetching: Flights::default(),
+            fills: Flights::default(),
             piggybacks: SingleFlight::default(),
             atimes: AtimeTracker::new(url),
             guessing: Arc::default(),
-            has_store: stats.nvme.capacity > 0,
-            touches: Touches::of_reads(ram),
-            misses: Touches::of_misses(ram + stats.nvme.capacity),
+            touches: Touches::new(ram),
             memory,
             readahead_limit: readahead_limit(ram),
-            whole_file_permits: Arc::new(Semaphore::new(readahead_limit(ram) / 4)),
         }
     }
 
-    /// Returns data and the EOF flag if the range lies within one chunk in RAM and needs no revalidation.
+    /// Returns data and the EOF flag if the range lies within one chunk or part in RAM and needs no revalidation.
     pub(crate) fn read_now(self: &Arc<Self>, file: &CachedFile, offset: u64, count: usize) -> Option<(Bytes, bool)> {
         let now = Instant::now();
         let (version_id, size, has_unread) = {
@@ -172,36 +190,40 @@ impl DataCache {
         if (end - 1) / CHUNK != index {
             return None;
         }
-        let key = chunk_key(file, version_id, index)?;
-        let chunk = self.cache.ram(&key)?;
-        if chunk.len() as u64 != chunk_length(size, index) {
-            return None;
-        }
+        let (chunk, length) = (chunk_key(file, version_id, index)?, chunk_length(size, index));
+        let range = offset - index * CHUNK..end - index * CHUNK;
+        let (key, part) = match self.cache.ram(&chunk) {
+            Some(mut data) if data.len() as u64 == length => {
+                // Unlike `slice`, this does not write the chunk's reference count.
+                data.truncate(range.end as usize);
+                data.advance(range.start as usize);
+                (chunk, data)
+            }
+            None if is_divisible(size) => parts::in_ram(&self.cache, &chunk, &range)?,
+            _ => return None,
+        };
         // Both calls would lock the file again.
-        let is_isolated = size > CHUNK && self.record_read(None, file, offset, count as u64, now);
+        if size > SMALL_FILE_MAX {
+            let (ahead, _) = self.record_read(None, file, offset..end, now);
+            if let Some(file) = ahead.first().and_then(|_| self.attributes.table.get(file.key())) {
+                self.read_ahead(&file, ahead);
+            }
+        }
         if has_unread {
-            self.count_ram(file, key.index, end - offset, is_isolated);
+            self.count_ram(file, (chunk.index, length), &range);
         } else {
             self.context.counters.ram_bytes.increment(end - offset);
         }
-        let start = index * CHUNK;
-        // Unlike `slice`, this does not write the chunk's reference count.
-        let mut part = chunk;
-        part.truncate((end - start) as usize);
-        part.advance((offset - start) as usize);
         self.cache.note_sent(&key, &part);
         self.cache.note_served(part.len() as u64);
         Some((part, end == size))
     }
 
-    /// Counts bytes served from RAM. The first read of a prefetched chunk counts for the chunk's origin.
-    fn count_ram(&self, file: &CachedFile, index: u32, bytes: u64, is_isolated: bool) {
-        let Some(origin) = self.take_unread(file, index) else {
-            return self.context.counters.ram_bytes.increment(bytes);
-        };
-        self.count_fetched(origin, bytes);
-        if is_isolated {
-            self.record_widening(file, index);
+    /// Counts a range of a chunk that is served from RAM. The first read of prefetched blocks counts for their origin.
+    fn count_ram(&self, file: &CachedFile, chunk: (u32, u64), range: &Range<u64>) {
+        match self.take_unread(file, chunk, Blocks::covering(range)) {
+            Some(origin) => self.count_fetched(origin, range.end - range.start),
+            None => self.context.counters.ram_bytes.increment(range.end - range.start),
         }
     }
 
@@ -217,7 +239,7 @@ impl DataCache {
             Fill::Guess => self.cache.peek(&chunk_key(file, version_id, 0)?).filter(|it| it.len() as u64 == size)?,
             _ => self.whole_in_ram(file, version_id, 0, size)?,
         };
-        if let Some(origin) = self.take_unread(file, 0) {
+        if let Some(origin) = self.take_unread(file, (0, size), Blocks::ALL) {
             self.count_passed(origin, size);
         }
         Some(data)
@@ -226,6 +248,12 @@ impl DataCache {
     /// Whether a chunk is in RAM or on NVMe.
     pub(crate) fn has_chunk(&self, file: &CachedFile, version_id: u64, index: u64) -> bool {
         chunk_key(file, version_id, index).is_some_and(|key| self.cache.contains(&key).is_some())
+    }
+
+    /// Whether the first block of a file is cached.
+    pub(crate) fn has_head(&self, file: &CachedFile, version_id: u64) -> bool {
+        chunk_key(file, version_id, 0)
+            .is_some_and(|key| parts::held(&self.cache, &key).contains(Blocks::covering(&(0..1))))
     }
 
     /// Returns data and the EOF flag. A read is short only at the end of the file.
@@ -249,26 +277,46 @@ impl DataCache {
         if offset >= size || count == 0 {
             return Ok((Bytes::new(), offset >= size));
         }
-        let is_isolated = self.record_read(Some(user), file, offset, count as u64, Instant::now());
         let end = size.min(offset + count as u64);
-        let indices = offset / CHUNK..(end - 1) / CHUNK + 1;
-        let mut parts = Vec::with_capacity(2);
-        for index in indices {
-            let start = index * CHUNK;
-            let range = offset.max(start) - start..end.min(start + CHUNK) - start;
-            let part = self.read_part(user, file, (index, version_id), range.clone(), is_isolated).await?;
-            let is_short = (part.len() as u64) < range.end - range.start;
-            self.cache.note_served(part.len() as u64);
-            parts.push(part);
-            if is_short {
-                // The source returns fewer bytes only at the end of the file, which has become shorter.
-                return Ok((join(parts), true));
-            }
-        }
-        // If a fetch has found another version, the file may no longer end here.
+        let (ahead, is_isolated) = self.record_read(Some(user), file, offset..end, Instant::now());
+        // The client's own fetch goes first.
+        let (read, ()) = tokio::join!(
+            biased;
+            self.read_range(user, file, version_id, offset..end, is_isolated),
+            async { self.read_ahead(file, ahead) }
+        );
+        let bytes = read?;
+        // The source returns fewer bytes only at the end of the file, which has become shorter. If a fetch has found
+        // another version, the file may no longer end where it did.
         let state = file.state();
         let is_current = state.asked.is_some() && version_of(&state.attributes) == version_of(&attributes);
-        Ok((join(parts), end == size && is_current))
+        let is_eof = (bytes.len() as u64) < end - offset || end == size && is_current;
+        Ok((bytes, is_eof))
+    }
+
+    /// Reads the chunks of a range concurrently. The result ends with the first piece that is short.
+    async fn read_range(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+        version_id: Option<u64>,
+        range: Range<u64>,
+        is_isolated: bool,
+    ) -> Result<Bytes, SourceError> {
+        let read = async |(index, range): (u64, Range<u64>)| {
+            let length = range.end - range.start;
+            let piece = self.read_part(user, file, (index, version_id), range, is_isolated).await?;
+            Ok::<_, SourceError>(((piece.len() as u64) < length, piece))
+        };
+        let mut pieces = Vec::with_capacity(2);
+        for (is_short, piece) in futures_util::future::try_join_all(by_chunk(range).map(read)).await? {
+            self.cache.note_served(piece.len() as u64);
+            pieces.push(piece);
+            if is_short {
+                break;
+            }
+        }
+        Ok(parts::concatenate(pieces))
     }
 
     /// The version ID under which a read may use cached data.
@@ -307,20 +355,18 @@ impl DataCache {
             // The file is being mutated or its version is uncertain, so the data must not be cached.
             return self.read_uncached(user, file, index, range).await;
         };
-        let is_isolated = is_isolated && target.length >= 2 * PART_MAX;
-        let prefers_part = is_isolated && self.prefers_part(self.touches.record(&target.key));
+        let (chunk, blocks) = ((target.key.index, target.length), Blocks::covering(&range));
+        let prefers_part =
+            is_isolated && target.length >= 2 * PART_MAX && self.prefers_part(self.touches.record(&target.key));
         if prefers_part && let Some(part) = self.part_from_store(&target, &range).await {
-            self.take_unread(file, target.key.index);
+            self.take_unread(file, chunk, blocks);
             return Ok(part);
         }
-        if let Some((chunk, tier)) = self.cache.get(&target.key).await
-            && chunk.len() as u64 == target.length
-        {
-            let part = slice(&chunk, &range);
+        if let Some((part, tier)) = flights::read_cached(&self.cache, &target.key, &range).await {
             match tier {
-                Tier::Ram => self.count_ram(file, target.key.index, part.len() as u64, is_isolated),
+                Tier::Ram => self.count_ram(file, chunk, &range),
                 Tier::Nvme => {
-                    self.take_unread(file, target.key.index);
+                    self.take_unread(file, chunk, blocks);
                     self.context.counters.nvme_bytes.increment(part.len() as u64);
                 }
             }
@@ -329,56 +375,52 @@ impl DataCache {
         if is_churning(file, &target, &range) {
             return self.read_uncached(user, file, index, range).await;
         }
-        let is_in_flight = self.is_fetching(&target);
-        if !is_in_flight {
-            self.context.ledger.record_failure(Item::Chunk(file.key().into(), target.key.index));
-        }
-        // A fetch that has started as read-ahead is now for a client.
-        let was_prefetched = self.take_unread(file, target.key.index).is_some();
-        if is_isolated && is_in_flight && was_prefetched {
-            self.record_widening(file, target.key.index);
-        } else if !is_in_flight
-            && (is_isolated || parts::is_changing_tail(file, target.key.index, &range))
-            && let Some(part) = self.part_from_elsewhere((user, file), (&target, &range), prefers_part).await
+        if prefers_part
+            && !self.fetching.blocks_of(target.scope()).contains(blocks)
+            && let Some(part) = self.part_from_owner((user, file), (&target, &range)).await
         {
             return part;
         }
-        self.fetch_part(user, file, target, range).await
+        let began = Instant::now();
+        let fetched = self.fetch_range(user, file, target, &range).await;
+        self.context.waits.record(WaitCause::Data, began);
+        match fetched? {
+            Some(part) => Ok(part),
+            None => self.read_uncached(user, file, index, range).await,
+        }
     }
 
-    /// Waits for the fetch of a chunk, and returns a range of it.
-    async fn fetch_part(
+    /// Waits for the blocks that a range of a chunk lacks. `None` if the client needs a READ of its own.
+    async fn fetch_range(
         self: &Arc<Self>,
         user: &Credentials,
         file: &Arc<CachedFile>,
         target: ChunkTarget,
-        range: Range<u64>,
-    ) -> Result<Bytes, SourceError> {
-        let index = u64::from(target.key.index);
-        let wait = async || {
-            let (fetch, joined) = self.fetch(for_client(user), file, target, ());
-            tokio::time::timeout(READ_WAIT, fetch).await.map(|fetched| (fetched, joined))
-        };
-        // A joined fetch may have been refused as read-ahead, or denied to another user.
-        let needs_own_fetch = |(fetched, joined): &(Result<Fetched, SourceError>, bool)| {
-            *joined && fetched.as_ref().is_err_and(|error| *error != SourceError::Stale)
-        };
-        let began = Instant::now();
-        let (mut waited, ()) =
-            tokio::join!(biased; wait(), async { self.record_wait(user, file, index * CHUNK + range.start) });
-        if waited.as_ref().is_ok_and(needs_own_fetch) {
-            waited = wait().await;
+        range: &Range<u64>,
+    ) -> Result<Option<Bytes>, SourceError> {
+        let wanted = target.blocks_for(range);
+        for reuse in [Reuse::Blocks, Reuse::Nothing] {
+            let plan = self.fetch(&for_client(user), file, (target, wanted), reuse, ());
+            self.discard_unread(file, target.key.index, plan.begun);
+            // A fetch that has started as read-ahead is now for a client.
+            self.take_unread(file, (target.key.index, target.length), Blocks::covering(range));
+            if reuse == Reuse::Blocks {
+                self.on_miss(user, file, &target, range.start, plan.begun);
+            }
+            let assembled = tokio::time::timeout(READ_WAIT, plan.assemble(&self.cache, range)).await;
+            match assembled.map_err(|_| SourceError::Unavailable)? {
+                Ok(Some((fetched, cached))) => {
+                    plan.runs().for_each(|run| self.cache.note_read(&target.key_of(run)));
+                    self.context.counters.ram_bytes.increment(cached);
+                    self.count_fetched(fetched.origin, fetched.bytes.len() as u64 - cached);
+                    return Ok(Some(fetched.bytes));
+                }
+                // A joined fetch may have been refused as read-ahead, or denied to another user.
+                Err(error) if error == SourceError::Stale || !plan.has_joined() => return Err(error),
+                Ok(None) | Err(_) => {}
+            }
         }
-        self.context.waits.record(WaitCause::Data, began);
-        let chunk = match waited {
-            Ok(waited) if needs_own_fetch(&waited) => return self.read_uncached(user, file, index, range).await,
-            Ok((fetched, _)) => fetched?,
-            Err(_) => return Err(SourceError::Unavailable),
-        };
-        let part = slice(&chunk.bytes, &range);
-        self.cache.note_read(&target.key);
-        self.count_fetched(chunk.origin, part.len() as u64);
-        Ok(part)
+        Ok(None)
     }
 
     /// Reads a range within one chunk from the source, without coalescing or caching.
@@ -424,34 +466,44 @@ impl DataCache {
         }
         let key = chunk_key(file, state.version_id(), index)?;
         let (length, version) = (chunk_length(state.attributes.size, index), version_of(&state.attributes));
-        Some(ChunkTarget { key, epoch: state.epoch, length, version, intent: Intent::Read, fill: Fill::Read })
+        let (epoch, size) = (state.epoch, state.attributes.size);
+        drop(state);
+        let has_parts = is_divisible(size) && self.context.ownership.has_parts();
+        Some(ChunkTarget { key, epoch, length, version, intent: Intent::Read, fill: Fill::Read, has_parts })
     }
 
-    /// Starts a fetch of a chunk, or joins the one in flight and returns `true`. The fetch continues if its callers are
-    /// cancelled. `guard` is released once the chunk is cached.
+    /// Starts the fetches that a run of blocks needs. They continue if their callers are cancelled. `guard` is released
+    /// once the first is cached.
     fn fetch(
         self: &Arc<Self>,
-        ctx: RequestContext,
+        ctx: &RequestContext,
         file: &Arc<CachedFile>,
-        target: ChunkTarget,
+        (target, wanted): (ChunkTarget, Blocks),
+        reuse: Reuse,
         guard: impl Send + 'static,
-    ) -> (Flight<Fetched>, bool) {
-        let (fetch, leader) = self.fetching.join((target.key, target.epoch));
-        let Some(mut leader) = leader else { return (fetch, true) };
-        let (this, file) = (self.clone(), file.clone());
-        tokio::spawn(trace::propagate(async move {
-            let mut permit = FetchPermit::acquire(&this.memory.fetches).await;
-            let (read, to_cache) = permit.during(Box::pin(this.fetch_chunk(&ctx, &file, target))).await;
-            if read.is_err() && ctx.purpose == Purpose::Ahead {
-                this.context.ledger.record_failure(Item::Chunk(file.key().into(), target.key.index));
-            }
-            // Readers get the data first.
-            leader.publish(read);
-            let is_awaited = ctx.purpose == Purpose::Ahead && !file.state().is_unread(target.key.index);
-            this.store(to_cache, if is_awaited { Fill::Read } else { target.fill }, permit).await;
-            drop((leader, guard));
-        }));
-        (fetch, false)
+    ) -> Plan {
+        // Parts from before the node has joined a cluster would make it ask its peers for the rest.
+        let reuse = if target.has_parts { reuse } else { Reuse::Nothing };
+        let ((plan, leaders), mut guard) =
+            (self.fetching.plan(&self.cache, target.scope(), wanted, reuse), Some(guard));
+        for (run, mut leader) in leaders {
+            let (this, file, ctx, guard) = (self.clone(), file.clone(), ctx.clone(), guard.take());
+            tokio::spawn(trace::propagate(async move {
+                let mut permit = FetchPermit::acquire(&this.memory.fetches, run.bytes(target.length)).await;
+                let (read, to_cache) = permit.during(Box::pin(this.fetch_run(&ctx, &file, (target, run)))).await;
+                let (index, is_speculative) = (target.key_of(run).index, ctx.purpose == Purpose::Ahead);
+                if read.is_err() && is_speculative {
+                    this.context.ledger.record_failure(Item::Chunk(file.key().into(), index));
+                    file.state().take_unread(index);
+                }
+                // Readers get the data first.
+                leader.publish(read);
+                let is_awaited = is_speculative && !file.state().is_unread(index);
+                this.store(to_cache, if is_awaited { Fill::Read } else { target.fill }, permit).await;
+                drop((leader, guard));
+            }));
+        }
+        plan
     }
 
     /// Ensures that a chunk is cached. `guard` is released once the cache has accepted it. Also returns `Unavailable`
@@ -472,18 +524,19 @@ impl DataCache {
             return Ok(WarmChunk::Present(target.length));
         }
         let ctx = if intent == Intent::Written { crate::speculative(user) } else { for_client(user) };
-        let bytes = self.fetch(ctx, file, target, guard).0.await?.bytes;
-        Ok(WarmChunk::Fetched(bytes.len() as u64))
+        let plan = self.fetch(&ctx, file, (target, target.all()), Reuse::Nothing, guard);
+        let fetched = plan.assemble(&self.cache, &(0..target.length)).await?;
+        Ok(WarmChunk::Fetched(fetched.map_or(0, |(fetched, _)| fetched.bytes.len() as u64)))
     }
 
-    /// The key for data that arrived with `attributes`, and whether it belongs on NVMe; `None` unless it is a complete
-    /// chunk of the current version.
+    /// The key for data that arrived with `attributes`, and whether it belongs on NVMe; `None` unless it is all of the
+    /// chunk or part with this index in the current version.
     fn cache_slot(
         &self,
         file: &CachedFile,
         attributes: &FileAttributes,
         stamp: RequestStamp,
-        index: u64,
+        index: u32,
         length: u64,
     ) -> Option<(ChunkKey, bool)> {
         let mut state = file.state();
@@ -498,10 +551,16 @@ impl DataCache {
                 RequestStamp { received: Instant::now(), ..stamp },
             );
         let same = version_of(attributes) == version_of(&state.attributes);
-        if !current || !same || length != chunk_length(attributes.size, index) || length == 0 {
+        let (index, run) = parts::locate(index);
+        let whole = chunk_length(attributes.size, index.into());
+        if !current || !same || length != run.bytes(whole) || length == 0 {
             return None;
         }
-        let key = chunk_key(file, state.version_id(), index)?;
+        let key = parts::key_of(
+            chunk_key(file, state.version_id(), index.into())?,
+            whole,
+            run & Blocks::covering(&(0..whole)),
+        );
         // Data from the file owner is on that node's NVMe, so it stays in RAM here.
         Some((key, state.version.is_stable() && !is_from_owner))
     }
@@ -561,16 +620,22 @@ impl DataCache {
     }
 }
 
-/// Records a miss, and returns whether the rest of the chunk would probably be fetched in vain.
+/// Records a miss, and returns whether more than the range would probably be fetched in vain.
 fn is_churning(file: &CachedFile, target: &ChunkTarget, range: &Range<u64>) -> bool {
     let mut state = file.state();
     let is_small_part = target.length >= (range.end - range.start).saturating_add(CHURN_SAVING_MIN);
     is_small_part && !state.version.is_stable() && state.cold_mut().churn.on_miss(target.key.version)
 }
 
-/// Returns `None` if the index does not fit in 32 bits.
+/// Returns `None` if the index is too high for a chunk.
 pub(crate) fn chunk_key(file: &CachedFile, version_id: u64, index: u64) -> Option<ChunkKey> {
-    Some(ChunkKey { file: file.key(), version: version_id, index: u32::try_from(index).ok()? })
+    let index = u32::try_from(index).ok().filter(|index| *index < parts::FIRST_PART)?;
+    Some(ChunkKey { file: file.key(), version: version_id, index })
+}
+
+/// Whether the chunks of a file of this size may have parts.
+pub(crate) fn is_divisible(size: u64) -> bool {
+    (SMALL_FILE_MAX + 1..parts::DIVISIBLE_MAX).contains(&size)
 }
 
 /// The length of chunk `index` in a file of `size` bytes.
@@ -578,17 +643,11 @@ pub(crate) fn chunk_length(size: u64, index: u64) -> u64 {
     size.saturating_sub(index * CHUNK).min(CHUNK)
 }
 
-fn slice(chunk: &Bytes, range: &Range<u64>) -> Bytes {
-    let end = (range.end as usize).min(chunk.len());
-    let start = (range.start as usize).min(end);
-    chunk.slice(start..end)
-}
-
-fn join(mut parts: Vec<Bytes>) -> Bytes {
-    if parts.len() == 1 {
-        return parts.remove(0);
-    }
-    let mut joined = BytesMut::with_capacity(parts.iter().map(Bytes::len).sum());
-    parts.iter().for_each(|part| joined.extend_from_slice(part));
-    joined.freeze()
+/// The index of each chunk that a range of a file touches, with the range within that chunk.
+fn by_chunk(range: Range<u64>) -> impl Iterator<Item = (u64, Range<u64>)> {
+    let end = if range.is_empty() { 0 } else { range.end.div_ceil(CHUNK) };
+    (range.start / CHUNK..end).map(move |index| {
+        let start = index * CHUNK;
+        (index, range.start.saturating_sub(start)..(range.end - start).min(CHUNK))
+    })
 }

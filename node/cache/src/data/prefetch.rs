@@ -1,6 +1,10 @@
-//! Speculative fetches of chunks: read-ahead, whole files after scattered reads, and the first chunk before an open.
+//! Speculative fetches from large files: read-ahead, the blocks around a miss, and what an open is expected to read.
+//!
+//! Only read-ahead that the length of its run has earned is unconditional. All else is a guess, which needs an
+//! [allowance](crate::prefetch::ledger) and is repaid as clients read its blocks.
 
 use std::{
+    ops::Range,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -8,17 +12,29 @@ use std::{
     time::Instant,
 };
 
-use forebay_store::{Fill, Tier};
+use forebay_store::{
+    Fill, Tier,
+    internal::parts::{self, BLOCK, Blocks},
+};
 use forebay_vfs::Credentials;
 
-use super::{ChunkTarget, DataCache, PART_MAX};
+use super::{ChunkTarget, DataCache, PART_MAX, by_chunk, flights::Reuse};
 use crate::{
     CHUNK,
     file::{CachedFile, ChunkOrigin},
-    prefetch::ledger::{Cost, Item, Mechanism, QUEUE_TIMEOUT, data_cost},
-    prefetch::readahead::Extent,
+    policy::SMALL_FILE_MAX,
+    prefetch::{
+        footprint::Ranges,
+        ledger::{Cost, Item, Mechanism, data_cost, waste_limit},
+        readahead::{Ahead, Basis, Extent, WINDOW_MIN},
+    },
     speculative,
 };
+
+/// A run that may go on is read ahead by at most what is spare in this many round trips.
+const HOPED_ROUND_TRIPS: u64 = 4;
+/// A chunk on NVMe is moved to RAM ahead of a reader who is expected to read this much of it.
+const PROMOTED_MIN: u64 = CHUNK / 4;
 
 /// See [`DataCache::begin_guess`].
 pub(crate) struct Guess(Arc<AtomicU64>, u64);
@@ -29,148 +45,182 @@ impl Drop for Guess {
     }
 }
 
+/// Why data is fetched ahead of its readers.
+#[derive(Clone, Copy, Debug)]
+struct Speculation {
+    mechanism: Mechanism,
+    fill: Fill,
+    /// It needs no allowance.
+    is_earned: bool,
+}
+
+impl Speculation {
+    fn guess(mechanism: Mechanism) -> Self {
+        Self { mechanism, fill: Fill::Guess, is_earned: false }
+    }
+}
+
 impl DataCache {
     /// The maximum read-ahead of one stream, in chunks. A quarter of the permits is left for chunks that are being
     /// cached, and for other streams.
     fn readahead_max(&self) -> u64 {
         let limit = if self.context.is_prefetching() { self.context.options().readahead / CHUNK } else { 0 };
-        limit.min((self.readahead_limit as u64 * 3 / 4).max(crate::prefetch::readahead::WINDOW_MIN))
+        limit.min((self.readahead_limit as u64 * 3 / 4).max(WINDOW_MIN))
     }
 
-    /// Records a read and its user, and starts read-ahead if the read continues a stream. Returns whether it is an
-    /// isolated small read of a large file.
+    /// Records a read and its user. Returns what to read ahead, and whether it is an isolated small read of a large file.
     pub(super) fn record_read(
-        self: &Arc<Self>,
+        &self,
         user: Option<&Credentials>,
         file: &CachedFile,
-        offset: u64,
-        count: u64,
+        read: Range<u64>,
         now: Instant,
-    ) -> bool {
-        let (indices, is_streaming) = {
-            let mut state = file.state();
-            let size = state.attributes.size;
-            if size <= CHUNK {
-                return false;
-            }
-            let cold = state.cold_mut();
-            if user.is_some() && cold.reads_as.as_ref() != user {
-                cold.reads_as = user.cloned();
-            }
-            cold.reads.begin_read(now);
-            (cold.reads.on_read(offset, count, size, CHUNK, self.readahead_max()), cold.reads.is_streaming())
-        };
-        if !indices.is_empty()
-            && let Some(file) = self.attributes.table.get(file.key())
-        {
-            self.read_ahead(&file, indices);
+    ) -> (Vec<Ahead>, bool) {
+        let mut state = file.state();
+        let (size, is_small) = (state.attributes.size, read.end - read.start <= PART_MAX);
+        if size <= SMALL_FILE_MAX {
+            return (Vec::new(), false);
         }
-        count <= PART_MAX && !is_streaming
+        let cold = state.cold_mut();
+        if user.is_some() && cold.reads_as.as_ref() != user {
+            cold.reads_as = user.cloned();
+        }
+        cold.reads.begin_read(now);
+        let ahead = cold.reads.record(read, Extent { size, limit: self.readahead_max() });
+        (ahead, is_small && !cold.reads.is_streaming())
     }
 
-    /// Records that a read waits for the source. Extends its read-ahead, and fetches the whole file if that is due.
-    pub(super) fn record_wait(self: &Arc<Self>, user: &Credentials, file: &Arc<CachedFile>, offset: u64) {
-        let load = self.context.remote.load();
-        let limit = self.readahead_max();
-        let (size, indices, is_due) = {
+    /// Records that a read at `start` in a chunk waits, and has begun to fetch the blocks `missed`. Extends its
+    /// read-ahead. Also guesses that the blocks around those will be read: as many as are spare in a round trip, or all
+    /// once half of the chunk is cached.
+    pub(super) fn on_miss(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+        target: &ChunkTarget,
+        start: u64,
+        missed: Blocks,
+    ) {
+        let (load, limit) = (self.context.remote.load(), self.readahead_max());
+        let (ahead, is_predicted) = {
             let mut state = file.state();
-            let size = state.attributes.size;
-            if size <= CHUNK {
+            let (size, offset) = (state.attributes.size, u64::from(target.key.index) * CHUNK + start);
+            if size <= SMALL_FILE_MAX {
                 return;
             }
-            let is_volatile = state.is_volatile();
             let reads = &mut state.cold_mut().reads;
-            let indices = reads.on_wait(offset, Extent { size, chunk: CHUNK, limit }, load.round_trip, Instant::now());
-            (size, indices, !is_volatile && reads.take_whole_file(size.div_ceil(CHUNK)))
+            (reads.on_wait(offset, Extent { size, limit }, load.round_trip, Instant::now()), reads.is_strided())
         };
-        self.read_ahead(file, indices);
-        if is_due && size <= self.context.options().readahead {
-            tokio::spawn(self.clone().fetch_whole_file(user.clone(), file.clone(), size.div_ceil(CHUNK)));
+        self.read_ahead(file, ahead);
+        if missed.is_empty() || is_predicted || limit == 0 || file.state().is_volatile() {
+            return;
         }
+        let held = parts::held(&self.cache, &target.key);
+        let is_half_cached = !held.is_empty() && 2 * (held | missed).count() >= target.all().count();
+        let count = if is_half_cached { CHUNK / BLOCK } else { load.spare / BLOCK };
+        let around = self.lacking(target, target.all()).nearest(missed, count);
+        self.speculate(user, file, (target, around), Speculation::guess(Mechanism::AroundMiss));
     }
 
-    /// The memory for one chunk that no reader waits for, if there is any.
-    pub(super) fn try_read_ahead(&self) -> Option<forebay_pages::internal::Charge> {
-        self.memory.read_ahead.try_charge(super::CHUNK_BYTES)
+    /// The memory for data that no reader waits for, if there is any.
+    pub(super) fn try_read_ahead(&self, bytes: u64) -> Option<forebay_pages::internal::Charge> {
+        self.memory.read_ahead.try_charge(bytes as usize)
     }
 
-    /// Starts read-ahead of chunks, until the limit of those in flight or of unread ones is reached.
-    fn read_ahead(self: &Arc<Self>, file: &Arc<CachedFile>, indices: Vec<u64>) {
+    /// Starts read-ahead, until a limit is reached. The stream selects the rest again.
+    pub(super) fn read_ahead(self: &Arc<Self>, file: &Arc<CachedFile>, selected: Vec<Ahead>) {
         // The last reader's credentials suffice, since that user could have read the data.
-        let user = file.state().cold().and_then(|cold| cold.reads_as.clone());
+        let user = selected.first().and_then(|_| file.state().cold()?.reads_as.clone());
         let Some(user) = user else { return };
-        for index in indices {
-            let Some(target) = self.target(file, index) else { return };
-            let tier = self.cache.contains(&target.key);
-            if tier == Some(Tier::Ram) {
-                continue;
-            }
-            let permit = self.try_read_ahead();
-            let has_room =
-                || if tier.is_some() { self.cache.may_read_ahead() } else { self.cache.has_room_for(Fill::Stream, 0) };
-            let Some(permit) = permit.filter(|_| has_room()) else {
-                file.state().cold_mut().reads.put_back(index, CHUNK);
-                return self.context.counters.ahead_dropped.increment(tier.is_none().into());
-            };
-            if tier.is_none() {
-                self.speculate(&user, file, target, (Mechanism::ReadAhead, Fill::Stream), permit);
-                continue;
-            }
-            let this = self.clone();
-            tokio::spawn(async move {
-                this.cache.read_ahead(&target.key).await;
-                drop(permit);
-            });
-        }
-    }
-
-    async fn fetch_whole_file(self: Arc<Self>, user: Credentials, file: Arc<CachedFile>, chunks: u64) {
-        // Scattered reads reach each chunk later than it may wait as unread, so it goes to the store like a client's.
-        let is_scattered = !file.state().cold().is_some_and(|cold| cold.reads.is_streaming());
-        let fill = if is_scattered && self.has_store { Fill::Read } else { Fill::Guess };
-        let mechanism = if is_scattered { Mechanism::WholeFile } else { Mechanism::ReadAhead };
-        for index in 0..chunks {
-            let Ok(Ok(file_permit)) =
-                tokio::time::timeout(QUEUE_TIMEOUT, self.whole_file_permits.clone().acquire_owned()).await
-            else {
-                return;
-            };
-            let is_allowed = self.context.may_speculate();
-            let Some(target) = self.target(&file, index).filter(|target| is_allowed && target.length > 0) else {
-                return;
-            };
-            if self.cache.contains(&target.key).is_none() {
-                let Some(permit) = self.try_read_ahead() else { return };
-                self.speculate(&user, &file, target, (mechanism, fill), (file_permit, permit));
+        for ahead in selected {
+            for (index, range) in by_chunk(ahead.range.clone()) {
+                let Some(target) = self.target(file, index) else { return };
+                if !self.read_chunk_ahead(&user, file, (&target, &range), &ahead) {
+                    return file.state().cold_mut().reads.put_back(&ahead, index * CHUNK + range.start);
+                }
             }
         }
     }
 
-    /// Starts fetching the first chunk of a large file. Until it is read, it counts as fetched for its header alone.
-    pub(crate) fn prefetch_head(self: &Arc<Self>, user: &Credentials, file: &Arc<CachedFile>, mechanism: Mechanism) {
-        if self.readahead_max() > 0
-            && file.state().is_head_worth_prefetching()
-            && self.context.ledger.may_widen()
-            && let Some(target) = self.target(file, 0)
-            && let Some(permit) = self.try_read_ahead()
-            && self.speculate(user, file, target, (mechanism, Fill::Guess), permit)
-        {
-            self.context.ledger.record_widening();
+    /// Returns `false` if the range of a chunk cannot be read ahead now.
+    fn read_chunk_ahead(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+        (target, range): (&ChunkTarget, &Range<u64>),
+        ahead: &Ahead,
+    ) -> bool {
+        let (tier, wanted) = (self.cache.contains(&target.key), target.blocks_for(range));
+        let stored = match tier {
+            Some(Tier::Nvme) if range.end - range.start >= PROMOTED_MIN => vec![target.key],
+            Some(_) => return true,
+            None => parts::of(&self.cache, &target.key),
+        };
+        for key in stored.into_iter().filter(|key| self.cache.contains(key) == Some(Tier::Nvme)) {
+            let (this, run) = (self.clone(), parts::locate(key.index).1);
+            if run.intersects(wanted) {
+                let permit = self.try_read_ahead(run.bytes(target.length)).filter(|_| self.cache.may_read_ahead());
+                let Some(permit) = permit else { return false };
+                tokio::spawn(async move {
+                    this.cache.read_ahead(&key).await;
+                    drop(permit);
+                });
+            }
         }
+        let lacking = self.lacking(target, wanted);
+        let is_allowed = || match ahead.basis {
+            Basis::Earned => true,
+            _ if file.state().is_volatile() => false,
+            Basis::Expected => true,
+            Basis::Hoped => {
+                let end = u64::from(target.key.index) * CHUNK + range.end;
+                end.saturating_sub(ahead.reader) <= HOPED_ROUND_TRIPS * self.context.remote.load().spare
+            }
+        };
+        let why = Speculation {
+            mechanism: Mechanism::ReadAhead,
+            fill: Fill::Stream,
+            is_earned: ahead.basis == Basis::Earned,
+        };
+        lacking.is_empty() || is_allowed() && self.speculate(user, file, (target, lacking), why)
     }
 
-    /// Whether a file's first chunk is neither cached nor being fetched.
-    pub(crate) fn lacks_head(&self, file: &CachedFile) -> bool {
-        self.target(file, 0).is_some_and(|head| !self.is_fetching(&head) && self.cache.contains(&head.key).is_none())
+    /// Starts fetching what the reader of a large file is expected to read: `ranges`, or else its beginning. Returns
+    /// `false` if a guess was refused.
+    pub(crate) fn prefetch_ranges(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+        ranges: Option<&Ranges>,
+        mechanism: Mechanism,
+    ) -> bool {
+        let (size, is_worthwhile) = {
+            let state = file.state();
+            (state.attributes.size, state.is_worth_prefetching(ranges.is_none()))
+        };
+        let head =
+            || std::iter::once(0..(self.context.remote.load().spare / BLOCK * BLOCK).clamp(BLOCK, CHUNK)).collect();
+        let pieces = ranges.map_or_else(head, |ranges| ranges.in_file(size)).into_iter().flat_map(by_chunk);
+        // Read-ahead takes over from there.
+        let mut pieces = pieces.take(if is_worthwhile { self.readahead_max().min(WINDOW_MIN) as usize } else { 0 });
+        pieces.all(|(index, range)| {
+            self.target(file, index).is_none_or(|target| {
+                let lacking = self.lacking(&target, target.blocks_for(&range));
+                self.speculate(user, file, (&target, lacking), Speculation::guess(mechanism))
+            })
+        })
     }
 
-    pub(super) fn is_fetching(&self, target: &ChunkTarget) -> bool {
-        self.fetching.get(&(target.key, target.epoch)).is_some()
+    /// Those of some blocks that are neither cached nor being fetched.
+    fn lacking(&self, target: &ChunkTarget, blocks: Blocks) -> Blocks {
+        let lacking = blocks - self.fetching.blocks_of(target.scope()) - parts::held(&self.cache, &target.key);
+        if target.has_parts || lacking.is_empty() { lacking } else { target.all() }
     }
 
     /// The cost of prefetching `bytes` that no stream is about to read; `None` if the cache has no room for them.
     pub(crate) fn guess_cost(&self, calls: u32, bytes: u64) -> Option<Cost> {
-        self.cache.has_room_for(Fill::Guess, self.guessing.load(Relaxed)).then_some(Cost { calls, bytes })
+        let has_room = self.cache.has_room_for(Fill::Guess, self.guessing.load(Relaxed));
+        has_room.then(|| Cost { calls, bytes, waste_limit: Some(waste_limit(self.context.remote.load())) })
     }
 
     /// Counts the data of a small file as in flight, for as long as the result exists.
@@ -179,33 +229,35 @@ impl DataCache {
         Guess(self.guessing.clone(), bytes)
     }
 
-    /// Starts a speculative fetch, unless the chunk is in flight or the ledger refuses a guess. `guard` is released
-    /// once the chunk is cached.
+    /// Starts speculative fetches of blocks. Returns `false` if memory or the ledger does not allow them all.
     fn speculate(
         self: &Arc<Self>,
         user: &Credentials,
         file: &Arc<CachedFile>,
-        target: ChunkTarget,
-        (mechanism, fill): (Mechanism, Fill),
-        guard: impl Send + 'static,
+        (target, blocks): (&ChunkTarget, Blocks),
+        Speculation { mechanism, fill, is_earned }: Speculation,
     ) -> bool {
-        let (key, index) = (file.key().into(), target.key.index);
-        // The use of a predicted file is reported with its OPEN, and that of any other chunk with its first READ.
-        let is_open = matches!(mechanism, Mechanism::ReadAhead | Mechanism::WholeFile | Mechanism::OpenedHead);
-        let item = if is_open { Item::Chunk(key, index) } else { Item::Head(key) };
-        let cost = match fill {
-            Fill::Stream => Some(Cost::default()),
-            Fill::Guess => self.guess_cost(data_cost(target.length), target.length),
-            _ => Some(Cost { calls: data_cost(target.length), bytes: target.length }),
-        };
-        let is_issued =
-            !self.is_fetching(&target) && cost.is_some_and(|it| self.context.ledger.issue(item, mechanism, it));
-        if is_issued {
+        blocks.runs().all(|run| {
+            let (bytes, index) = (run.bytes(target.length), target.key_of(run).index);
+            let coming = if fill == Fill::Guess { self.guessing.load(Relaxed) } else { 0 };
+            let Some(permit) = self.try_read_ahead(bytes).filter(|_| self.cache.has_room_for(fill, coming)) else {
+                self.context.counters.ahead_dropped.increment((fill == Fill::Stream).into());
+                return false;
+            };
+            let cost = match is_earned {
+                true => Cost { calls: 0, bytes, waste_limit: None },
+                false => {
+                    Cost { calls: data_cost(bytes), bytes, waste_limit: Some(waste_limit(self.context.remote.load())) }
+                }
+            };
+            if !self.context.ledger.issue(Item::Chunk(file.key().into(), index), mechanism, cost) {
+                return false;
+            }
             self.context.counters.ahead_chunks.increment(1);
-            file.state().set_unread(index);
-            drop(self.fetch(speculative(user), file, ChunkTarget { fill, ..target }, guard));
-        }
-        is_issued
+            file.state().mark_unread(index, run, Some(mechanism));
+            self.fetch(&speculative(user), file, (ChunkTarget { fill, ..*target }, run), Reuse::Blocks, permit);
+            true
+        })
     }
 
     /// Shows a small file's owner that a client uses what this node has prefetched from it, by reading one byte. A full
@@ -217,21 +269,27 @@ impl DataCache {
         }
     }
 
-    /// Records a read of a chunk. Returns its origin if it is the first read of a prefetched one.
-    pub(super) fn take_unread(&self, file: &CachedFile, index: u32) -> Option<ChunkOrigin> {
-        let origin = file.state().take_unread_origin(index)?;
-        if origin == ChunkOrigin::Widened {
-            self.context.ledger.record_widening_use();
-            return None;
+    /// Records a read of blocks in the chunk with this index and length. Returns their origin if it is the first read of
+    /// some that were prefetched.
+    pub(super) fn take_unread(
+        &self,
+        file: &CachedFile,
+        (index, length): (u32, u64),
+        read: Blocks,
+    ) -> Option<ChunkOrigin> {
+        let (taken, ledger) = (file.state().take_unread_blocks(index, read), &self.context.ledger);
+        for it in &taken {
+            if it.origin == ChunkOrigin::PeerGuess {
+                self.report_first_read(file);
+            }
+            ledger.record_read(Item::Chunk(file.key().into(), it.index), it.mechanism, it.blocks.bytes(length));
         }
-        if index == 0 && !file.is_small() {
-            // An isolated read is charged again.
-            self.context.ledger.refund_widening();
-        }
-        if origin == ChunkOrigin::PeerGuess {
-            self.report_first_read(file);
-        }
-        self.context.ledger.record_use([Item::Chunk(file.key().into(), index)]);
-        Some(origin)
+        taken.first().map(|it| it.origin)
+    }
+
+    /// Records that blocks are fetched for a client, so that any prefetch of them was in vain.
+    pub(super) fn discard_unread(&self, file: &CachedFile, index: u32, blocks: Blocks) {
+        let taken = file.state().take_unread_blocks(index, blocks);
+        taken.iter().for_each(|it| self.context.ledger.record_failure(Item::Chunk(file.key().into(), it.index)));
     }
 }

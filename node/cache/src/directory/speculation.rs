@@ -139,6 +139,19 @@ impl DirectoryCache {
         state.name(name).is_none() && state.excludes_name(digest(user), name)
     }
 
+    /// Caches the dentries for names with one request. Returns whether any of them exists.
+    pub(crate) async fn prefetch_names(&self, ctx: &RequestContext, dir: &Arc<CachedFile>, names: &[Bytes]) -> bool {
+        let targets: Vec<_> = names.iter().map(|name| LookupTarget::Name(dir.id(), name.clone())).collect();
+        let (stamp, mut exists) = (self.attributes.stamp_request(), false);
+        let replies = self.context.remote.lookup_attributes_many(ctx, &targets, self.name_options(0)).await;
+        for (name, reply) in names.iter().zip(replies.unwrap_or_default()) {
+            if let Ok(reply) = reply {
+                exists |= self.cache_lookup(&ctx.user, dir, name, &reply, stamp).await.is_ok();
+            }
+        }
+        exists
+    }
+
     /// Caches the dentry for a name, which is usually a negative one.
     pub(crate) async fn prefetch_name(&self, ctx: &RequestContext, dir: &Arc<CachedFile>, name: &Bytes) {
         let (target, stamp) = (LookupTarget::Name(dir.id(), name.clone()), self.attributes.stamp_request());

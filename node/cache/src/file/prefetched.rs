@@ -1,9 +1,12 @@
 //! What a file's cache entry records for the prefetching of its data.
 
-use super::FileState;
-use crate::policy::is_stable;
+use forebay_store::internal::parts::{self, Blocks};
+use smallvec::SmallVec;
 
-/// The maximum number of prefetched, unread chunks tracked for one file. Reads of older ones count as cache hits.
+use super::FileState;
+use crate::{policy::is_stable, prefetch::ledger::Mechanism};
+
+/// The maximum number of prefetched, unread chunks and parts tracked for one file. Reads of older ones count as hits.
 const UNREAD_MAX: usize = 256;
 
 /// Where a chunk came from.
@@ -15,8 +18,19 @@ pub(crate) enum ChunkOrigin {
     Peer,
     /// As `Peer`, for a small file that was prefetched. Its owner must learn of the first read.
     PeerGuess,
-    /// A small part of it has been read, and the next read is a cache hit.
-    Widened,
+}
+
+/// Blocks that were fetched before their first read.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Unread {
+    /// Of the chunk or part that they came with.
+    pub(crate) index: u32,
+    pub(crate) blocks: Blocks,
+    pub(crate) origin: ChunkOrigin,
+    /// `None` for a small file, which counts as read at its first read.
+    pub(crate) mechanism: Option<Mechanism>,
+    /// Some of the other blocks have been read.
+    is_begun: bool,
 }
 
 impl FileState {
@@ -31,47 +45,68 @@ impl FileState {
         self.cold().is_some_and(|cold| cold.has_changed) || !is_stable(&self.attributes, crate::wall_clock())
     }
 
-    /// Whether a prefetched first chunk would probably be used. It would not if it was left unread the last time, or if
-    /// the version is tentative: the revalidation for the OPEN replaces the version ID under which it would be cached.
-    pub(crate) fn is_head_worth_prefetching(&self) -> bool {
-        self.version.is_stable() && !self.cold().is_some_and(|cold| cold.unread.iter().any(|(index, _)| *index == 0))
+    /// Whether data that is prefetched for an open would probably be used. It would not if the version is tentative: the
+    /// revalidation for the OPEN replaces the version ID under which it would be cached. Nor would the beginning, if it
+    /// was left unread the last time.
+    pub(crate) fn is_worth_prefetching(&self, is_beginning: bool) -> bool {
+        let is_first = |it: &Unread| {
+            !it.is_begun && parts::locate(it.index).0 == 0 && it.blocks.intersects(Blocks::covering(&(0..1)))
+        };
+        self.version.is_stable() && !(is_beginning && self.unread().iter().any(is_first))
+    }
+
+    fn unread(&self) -> &[Unread] {
+        self.cold().map_or(&[], |cold| &cold.unread)
     }
 
     /// Records that a chunk was fetched before its first read.
     pub fn set_unread(&mut self, index: u32) {
+        self.mark_unread(index, Blocks::ALL, None);
+    }
+
+    /// Records that these blocks of a chunk or part are fetched before their first read.
+    pub(crate) fn mark_unread(&mut self, index: u32, blocks: Blocks, mechanism: Option<Mechanism>) {
         let unread = &mut self.cold_mut().unread;
-        unread.retain(|unread| unread.0 != index);
+        unread.retain(|it| it.index != index);
         if unread.len() == UNREAD_MAX {
             unread.remove(0);
         }
-        unread.push((index, ChunkOrigin::Source));
+        unread.push(Unread { index, blocks, origin: ChunkOrigin::Source, mechanism, is_begun: false });
     }
 
-    /// Whether a chunk is being prefetched, or has been, and no client has asked for it yet.
+    /// Whether a chunk or part is being prefetched, or has been, and no client has asked for any of it yet.
     pub(crate) fn is_unread(&self, index: u32) -> bool {
-        self.cold().is_some_and(|cold| cold.unread.iter().any(|it| it.0 == index && it.1 != ChunkOrigin::Widened))
+        self.unread().iter().any(|it| it.index == index && !it.is_begun)
     }
 
-    /// Whether any chunk is marked as unread.
+    /// Whether any block is marked as unread.
     pub(crate) fn has_unread(&self) -> bool {
-        self.cold().is_some_and(|cold| !cold.unread.is_empty())
+        !self.unread().is_empty()
     }
 
-    /// Records the origin of a chunk that is marked as unread.
+    /// Records the origin of a chunk or part, if it is marked as unread.
     pub(crate) fn set_unread_origin(&mut self, index: u32, origin: ChunkOrigin) {
         let unread = self.cold.iter_mut().flat_map(|cold| &mut cold.unread);
-        unread.filter(|unread| unread.0 == index).for_each(|unread| unread.1 = origin);
+        unread.filter(|it| it.index == index).for_each(|it| it.origin = origin);
     }
 
     /// Clears a chunk's unread mark and returns whether it was set.
     pub fn take_unread(&mut self, index: u32) -> bool {
-        self.take_unread_origin(index).is_some()
+        self.cold.as_mut().is_some_and(|cold| cold.unread.extract_if(.., |it| it.index == index).count() > 0)
     }
 
-    /// Clears a chunk's unread mark, and returns its origin if it was set.
-    pub(crate) fn take_unread_origin(&mut self, index: u32) -> Option<ChunkOrigin> {
-        let unread = &mut self.cold.as_mut()?.unread;
-        let position = unread.iter().position(|unread| unread.0 == index)?;
-        Some(unread.swap_remove(position).1)
+    /// Clears the marks of blocks in the chunk with this index, and returns those that were set.
+    pub(crate) fn take_unread_blocks(&mut self, chunk: u32, read: Blocks) -> SmallVec<[Unread; 2]> {
+        let mut taken = SmallVec::new();
+        let Some(cold) = &mut self.cold else { return taken };
+        cold.unread.retain_mut(|it| {
+            if it.blocks.intersects(read) && parts::locate(it.index).0 == chunk {
+                let read = if it.mechanism.is_some() { it.blocks & read } else { it.blocks };
+                taken.push(Unread { blocks: read, ..*it });
+                (it.blocks, it.is_begun) = (it.blocks - read, true);
+            }
+            !it.blocks.is_empty()
+        });
+        taken
     }
 }

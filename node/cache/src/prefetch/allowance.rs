@@ -20,9 +20,10 @@ impl Allowance {
         Self { left: max, max, asked: now }
     }
 
-    pub(crate) fn covers(&mut self, bytes: u64, now: Instant) -> bool {
+    /// Whether `bytes` more may be spent, if no more than `limit` may be outstanding or wasted now.
+    pub(crate) fn covers(&mut self, bytes: u64, limit: u64, now: Instant) -> bool {
         self.end_pause(now);
-        self.left >= bytes
+        self.max - self.left + bytes <= self.max.min(limit)
     }
 
     pub(crate) fn end_pause(&mut self, now: Instant) {
@@ -50,8 +51,8 @@ mod tests {
         let start = Instant::now();
         let (mut allowance, at) = (Allowance::new(128, start), |seconds| start + Duration::from_secs(seconds));
         allowance.spend(200);
-        assert!((0..1000).all(|second| !allowance.covers(1, at(second))));
-        assert!(allowance.covers(10, at(1009)) && !allowance.covers(11, at(1009)));
-        assert!(allowance.covers(128, at(5000)) && !allowance.covers(129, at(5000)));
+        assert!((0..1000).all(|second| !allowance.covers(1, u64::MAX, at(second))));
+        assert!(allowance.covers(10, u64::MAX, at(1009)) && !allowance.covers(11, u64::MAX, at(1009)));
+        assert!(allowance.covers(128, u64::MAX, at(5000)) && !allowance.covers(129, u64::MAX, at(5000)));
     }
 }

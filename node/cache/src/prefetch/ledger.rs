@@ -9,6 +9,7 @@ use std::{
 };
 
 use forebay_telemetry::{metrics::Count, panics::permanent};
+use forebay_vfs::remote::SourceLoad;
 use metrics::counter;
 use parking_lot::Mutex;
 
@@ -28,8 +29,8 @@ const REWARD: u32 = 4;
 
 /// The data that each mechanism may have outstanding or wasted at a stretch.
 const ALLOWANCE_MAX: u64 = 64 << 20;
-/// The same for files that are fetched whole after scattered reads. A renderer maps many at once.
-const WHOLE_FILES_MAX: u64 = 256 << 20;
+/// It is also no more than the source has to spare in this many round trips, down to the minimum.
+const WASTE_ROUND_TRIPS: u64 = 48;
 /// Below this the allowances shrink with the square of the capacity, down to the minimum. Waste evicts a larger share of a
 /// small cache, and what it evicts there is hotter.
 const FULL_ALLOWANCE_CAPACITY: u64 = 2 << 30;
@@ -39,8 +40,6 @@ const ALLOWANCE_MIN: u64 = 2 << 20;
 /// wastes less than a 60th of what clients need from the source.
 const USE_SHARE: u64 = 10;
 const MISS_SHARE: u64 = 400;
-/// The allowance for whole chunks that are fetched for isolated small reads.
-const WIDENING_MAX: u64 = 16 * CHUNK;
 
 /// A validation for a close-to-open OPEN is worthless after a second. Each open pays for this many, up to a maximum.
 const VALIDATIONS_PER_OPEN: u32 = 3;
@@ -54,6 +53,11 @@ pub(crate) fn data_cost(bytes: u64) -> u32 {
     CALL_COST + (bytes.min(CHUNK) >> 13) as u32
 }
 
+/// The data that each mechanism may have outstanding or wasted, given the state of the source.
+pub(crate) fn waste_limit(load: SourceLoad) -> u64 {
+    if load.is_metered || load.is_congested { 0 } else { (WASTE_ROUND_TRIPS * load.spare).max(ALLOWANCE_MIN) }
+}
+
 /// What a prefetch costs.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Cost {
@@ -61,11 +65,13 @@ pub(crate) struct Cost {
     pub(crate) calls: u32,
     /// The file data, which is charged to the mechanism's allowance.
     pub(crate) bytes: u64,
+    /// See [`waste_limit`]. With `None` the allowance is charged, but cannot refuse.
+    pub(crate) waste_limit: Option<u64>,
 }
 
 impl From<u32> for Cost {
     fn from(calls: u32) -> Self {
-        Self { calls, bytes: 0 }
+        Self { calls, ..Self::default() }
     }
 }
 
@@ -78,11 +84,11 @@ pub(crate) enum Mechanism {
     History,
     Refresh,
     ReadAhead,
-    /// Siblings of files that are opened in listing order. A job of random opens cannot spend their allowance.
+    /// The next members of a series. A job of random opens cannot spend their allowance.
     InOrder,
-    /// The rest of a file after scattered reads. Sequential readers, who use all of it, do not pay for that.
-    WholeFile,
-    /// The first chunk of a file whose OPEN waits. They do not pay for that either.
+    /// The blocks around a miss. Sequential readers, who use all that is read ahead, do not pay for them.
+    AroundMiss,
+    /// What is expected to be read of a file that is being opened. They do not pay for that either.
     OpenedHead,
 }
 
@@ -112,8 +118,9 @@ pub(crate) enum Item {
     Listing(Key),
     /// A dentry in this directory.
     Name(Key),
-    /// A file's first chunk, which was fetched for an expected open.
+    /// A small file's data, which was fetched for an expected open.
     Head(Key),
+    /// A chunk or part of a large file, by its index.
     Chunk(Key, u32),
 }
 
@@ -139,10 +146,18 @@ struct Accounts {
     outstanding: HashMap<Item, Outstanding>,
     credit: u32,
     allowances: [Allowance; LABELS.len()],
-    widening: Allowance,
     /// How many more validations may be prefetched for opens.
     validations: u32,
     is_sweeping: bool,
+}
+
+impl Accounts {
+    fn repay(&mut self, mechanism: Mechanism, bytes: u64) {
+        // A block around a miss saves a whole round trip, and no more than that carries was guessed.
+        let earned =
+            if mechanism == Mechanism::AroundMiss { u64::from(REWARD) * bytes } else { bytes + bytes / USE_SHARE };
+        self.allowances[mechanism as usize].earn(earned);
+    }
 }
 
 #[derive(Debug)]
@@ -172,14 +187,12 @@ impl Ledger {
             }
         });
         let share = (capacity as f64 / FULL_ALLOWANCE_CAPACITY as f64).min(1.0).powi(2);
-        let scaled = |max: u64| ((max as f64 * share) as u64).max(ALLOWANCE_MIN);
-        let mut allowances = [Allowance::new(scaled(ALLOWANCE_MAX), Instant::now()); LABELS.len()];
-        allowances[Mechanism::WholeFile as usize] = Allowance::new(scaled(WHOLE_FILES_MAX), Instant::now());
+        let max = ((ALLOWANCE_MAX as f64 * share) as u64).max(ALLOWANCE_MIN);
+        let allowances = [Allowance::new(max, Instant::now()); LABELS.len()];
         let accounts = Accounts {
             outstanding: HashMap::new(),
             credit: CREDIT_MAX,
             allowances,
-            widening: Allowance::new(WIDENING_MAX, Instant::now()),
             validations: VALIDATIONS_MAX,
             is_sweeping: false,
         };
@@ -192,7 +205,7 @@ impl Ledger {
         let (cost, mut accounts) = (cost.into(), self.accounts.lock());
         let Some(credit) = accounts.credit.checked_sub(cost.calls) else { return false };
         let allowance = &mut accounts.allowances[mechanism as usize];
-        if cost.bytes > 0 && !allowance.covers(cost.bytes, Instant::now()) {
+        if cost.waste_limit.is_some_and(|limit| !allowance.covers(cost.bytes, limit, Instant::now())) {
             return false;
         }
         allowance.spend(cost.bytes);
@@ -219,14 +232,28 @@ impl Ledger {
         let mut accounts = self.accounts.lock();
         let mut last = None;
         for item in items {
-            if let Some(Outstanding { mechanism, cost, .. }) = accounts.outstanding.remove(&item) {
-                accounts.credit = (accounts.credit + REWARD * cost.calls).min(CREDIT_MAX);
-                accounts.allowances[mechanism as usize].earn(cost.bytes + cost.bytes / USE_SHARE);
-                self.counters[mechanism as usize].used.increment(1);
+            if let Some(Outstanding { mechanism, cost, .. }) = self.take_used(&mut accounts, item) {
+                accounts.repay(mechanism, cost.bytes);
                 last = Some(mechanism);
             }
         }
         last
+    }
+
+    /// Records the first read of `bytes` of a chunk or part, which repays only those.
+    pub(crate) fn record_read(&self, item: Item, mechanism: Option<Mechanism>, bytes: u64) {
+        if let Some(mechanism) = mechanism {
+            let mut accounts = self.accounts.lock();
+            self.take_used(&mut accounts, item);
+            accounts.repay(mechanism, bytes);
+        }
+    }
+
+    fn take_used(&self, accounts: &mut Accounts, item: Item) -> Option<Outstanding> {
+        let used = accounts.outstanding.remove(&item)?;
+        accounts.credit = (accounts.credit + REWARD * used.cost.calls).min(CREDIT_MAX);
+        self.counters[used.mechanism as usize].used.increment(1);
+        Some(used)
     }
 
     /// Records that a prefetch has failed, or has expired before its use.
@@ -248,25 +275,6 @@ impl Ledger {
             allowance.end_pause(now);
             allowance.earn(bytes / MISS_SHARE);
         }
-    }
-
-    /// Whether a whole chunk may be fetched for a read that may need only a small part of it.
-    pub(crate) fn may_widen(&self) -> bool {
-        self.accounts.lock().widening.covers(CHUNK, Instant::now())
-    }
-
-    /// Records that only a small part of a fetched chunk has been read so far.
-    pub(crate) fn record_widening(&self) {
-        self.accounts.lock().widening.spend(CHUNK);
-    }
-
-    pub(crate) fn refund_widening(&self) {
-        self.accounts.lock().widening.earn(CHUNK);
-    }
-
-    /// Records a second read of such a chunk. Widening continues while a quarter of the chunks get one.
-    pub(crate) fn record_widening_use(&self) {
-        self.accounts.lock().widening.earn(u64::from(REWARD) * CHUNK);
     }
 
     pub(crate) fn record_open(&self) {
@@ -308,13 +316,13 @@ mod tests {
         for second in 0..1_000 {
             let now = start + Duration::from_secs(second);
             ledger.record_demand(CHUNK, now);
-            let allowance = &mut ledger.accounts.lock().allowances[Mechanism::WholeFile as usize];
-            while second % 5 == 0 && allowance.covers(CHUNK, now) {
+            let allowance = &mut ledger.accounts.lock().allowances[Mechanism::AroundMiss as usize];
+            while second % 5 == 0 && allowance.covers(CHUNK, u64::MAX, now) {
                 allowance.spend(CHUNK);
                 wasted += 1;
             }
         }
-        assert_eq!(wasted, 4 + 995 / MISS_SHARE);
+        assert_eq!(wasted, 2 + 995 / MISS_SHARE);
     }
 
     #[tokio::test]

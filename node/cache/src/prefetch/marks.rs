@@ -17,7 +17,7 @@ impl Needs {
     pub(crate) const ACCESS: Self = Self(1 << 1);
     /// Attributes that are recent enough for a close-to-open OPEN.
     pub(crate) const FRESH: Self = Self(1 << 2);
-    /// The first chunk of a file.
+    /// The beginning of a file.
     pub(crate) const DATA: Self = Self(1 << 3);
     /// The first page of a directory, with the attributes of its entries.
     pub(crate) const LISTING: Self = Self(1 << 4);

@@ -5,9 +5,11 @@
 
 pub(crate) mod activity;
 mod allowance;
+pub(crate) mod footprint;
 pub(crate) mod history;
 pub(crate) mod ledger;
 pub(crate) mod marks;
 pub(crate) mod open_pattern;
 pub(crate) mod readahead;
+pub(crate) mod series;
 pub(crate) mod tree;

@@ -35,16 +35,25 @@ impl Prefetcher {
 
     /// Records a lookup that the cache has served.
     #[inline]
-    pub(crate) fn on_lookup<T>(self: &Arc<Self>, user: &Credentials, dir: &CachedFile, found: &Result<T, SourceError>) {
-        let is_missing = matches!(found, Err(NO_ENTRY));
+    pub(crate) fn on_lookup(
+        self: &Arc<Self>,
+        user: &Credentials,
+        (dir, name): (&CachedFile, &[u8]),
+        found: Result<&CachedFile, &SourceError>,
+    ) {
+        let is_missing = matches!(found, Err(&NO_ENTRY));
+        if let Some(file) = found.ok().filter(|file| file.marks.used().is_empty()) {
+            self.on_name(user, dir, name, file);
+        }
         self.on_hit(Some(user), dir, if is_missing { SEARCH | Needs::ALL_NAMES } else { SEARCH });
     }
 
     /// Records an OPEN by name that the cache has served.
     #[inline]
-    pub(crate) fn on_open(self: &Arc<Self>, user: &Credentials, dir: &CachedFile, file: &CachedFile) {
+    pub(crate) fn on_open(self: &Arc<Self>, user: &Credentials, (dir, name): (&CachedFile, &[u8]), file: &CachedFile) {
         self.on_hit(Some(user), dir, SEARCH);
         if !file.marks.is_repeat(Needs::OPEN) {
+            self.on_name(user, dir, name, file);
             let parent = Some(dir.key().into());
             self.on_event(Event { user: Some(user), file, parent, needs: Needs::OPEN, is_miss: false });
         }
@@ -112,6 +121,14 @@ impl Prefetcher {
             self.join(Some(listing)).await;
             cached = self.directories.dentry(user, dir, name);
         }
+        if let (CachedName::Uncached, Some(lookup)) = (&cached, self.naming.get(&(dir.key(), name.to_vec().into()))) {
+            cause = Some(WaitCause::Metadata);
+            self.join(Some(lookup)).await;
+            cached = self.directories.dentry(user, dir, name);
+        }
+        if let CachedName::Positive(file) = &cached {
+            self.on_name(user, dir, name, file);
+        }
         match &cached {
             CachedName::Positive(file) if !needs.is_empty() => {
                 let missing = self.lacks(user, file, needs);
@@ -129,6 +146,7 @@ impl Prefetcher {
         match (&found, cached) {
             (Ok(found), CachedName::Uncached) => {
                 cause = Some(WaitCause::Metadata);
+                self.on_name(user, dir, name, object(found));
                 self.on_demand(user, object(found), parent, needs | Needs::ATTRIBUTES, Needs::ATTRIBUTES);
             }
             (Ok(found), _) => drop(object(found).marks.add_use(needs)),
@@ -136,7 +154,7 @@ impl Prefetcher {
                 cause = Some(WaitCause::MissingName);
                 self.on_missing_name(user, dir, name);
             }
-            (Err(_), _) => self.on_lookup(user, dir, &found),
+            (Err(error), _) => self.on_lookup(user, (dir, name), Err(error)),
         }
         if let Some(cause) = cause {
             self.context.waits.record(cause, began);
@@ -162,7 +180,7 @@ impl Prefetcher {
         }
         let parent = parent.map(|dir| dir.key().into());
         self.on_event(Event { user: Some(user), file, parent, needs, is_miss: !missing.is_empty() });
-        // A large file's first chunk is fetched while its OPEN waits.
+        // A large file's beginning is fetched while its OPEN waits.
         if needs.has(Needs::ACCESS) && missing.has(Needs::DATA) && !file.is_small() {
             self.start(user, crate::prefetch::ledger::Mechanism::OpenedHead, vec![(file.key().into(), Needs::DATA)]);
         }

@@ -22,7 +22,10 @@ use crate::{
     freshness::Operation,
     key::Key,
     policy::{REFRESH_SHARE, SMALL_FILE_MAX},
-    prefetch::ledger::{CALL_COST, Cost, Item, Mechanism, QUEUE_TIMEOUT},
+    prefetch::{
+        ledger::{CALL_COST, Cost, Item, Mechanism, QUEUE_TIMEOUT},
+        series::suffix,
+    },
     single_flight::Leader,
     speculative,
 };
@@ -69,12 +72,6 @@ impl Revalidation {
     }
 }
 
-/// What follows the last dot of a name. Numbers count as equal, since they usually number the files of a series.
-fn suffix(name: &[u8]) -> &[u8] {
-    let suffix = name.iter().rposition(|byte| *byte == b'.').map_or(&[][..], |dot| &name[dot + 1..]);
-    if suffix.iter().all(u8::is_ascii_digit) { &[] } else { suffix }
-}
-
 impl Prefetcher {
     /// Which of `needs` the cache will not satisfy `margin` from now.
     pub(super) fn missing_needs(&self, user: &Credentials, file: &CachedFile, needs: Needs, margin: Duration) -> Needs {
@@ -97,7 +94,7 @@ impl Prefetcher {
         });
         check(Needs::ACCESS, &|| state.access(who, self.attributes.access_cutoff(file, at)).is_some());
         if file.kind() == FileKind::Regular && state.attributes.size > 0 {
-            check(Needs::DATA, &|| self.data.has_chunk(file, state.version_id(), 0));
+            check(Needs::DATA, &|| self.data.has_head(file, state.version_id()));
         }
         if file.kind() == FileKind::Directory {
             check(Needs::ALL_NAMES, &|| state.has_all_names(who));
@@ -126,9 +123,13 @@ impl Prefetcher {
         if !missing.has(Needs::DATA) {
             return missing;
         }
-        let state = file.state();
-        let is_offline = state.attributes.space_used == 0 && state.attributes.size > INLINE_MAX;
-        if state.is_volatile() || is_offline && mechanism.is_siblings() { Needs::NONE } else { missing }
+        let is_volatile = file.state().is_volatile();
+        if is_volatile || mechanism.is_siblings() && self.is_offline(file) { Needs::NONE } else { missing }
+    }
+
+    pub(super) fn is_offline(&self, file: &CachedFile) -> bool {
+        let attributes = &file.state().attributes;
+        attributes.space_used == 0 && attributes.size > INLINE_MAX
     }
 
     /// Waits until this many speculative calls may be sent. `None` if the prediction should be dropped.
@@ -169,7 +170,7 @@ impl Prefetcher {
             tokio::spawn(self.clone().fetch_listing(user.clone(), mechanism, dir, needs, 1));
         }
         for file in large {
-            self.data.prefetch_head(&user, &file, mechanism);
+            self.data.prefetch_ranges(&user, &file, None, mechanism);
         }
         for wants in small.chunks(FILES_PER_REQUEST) {
             let Some(permit) = self.admit(wants.len()).await else { return };

@@ -13,6 +13,7 @@
 mod demand;
 mod fetch;
 mod probes;
+mod series;
 
 use std::{
     collections::HashMap,
@@ -66,6 +67,8 @@ pub(crate) struct Prefetcher {
     fetching: SingleFlight<u128, ()>,
     /// The names that are being looked up in many directories.
     probing: SingleFlight<Bytes, ()>,
+    /// The lookups of predicted names, by directory.
+    naming: SingleFlight<(u128, Bytes), ()>,
     calls: Arc<Semaphore>,
     /// No other lock is taken while this one is held.
     state: Arc<Mutex<State>>,
@@ -74,6 +77,7 @@ pub(crate) struct Prefetcher {
 /// Users are identified by their digests.
 struct State {
     history: History,
+    trail: series::Trail,
     activity: Cache<Key, Activity>,
     walks: HashMap<u64, Walk>,
     probes: Cache<Bytes, Probe>,
@@ -120,6 +124,7 @@ impl Prefetcher {
     ) -> Self {
         let state = Arc::new(Mutex::new(State {
             history: new_history(&context.options()),
+            trail: series::Trail::new(),
             activity: Cache::new(DIRECTORIES_MAX),
             walks: HashMap::new(),
             probes: Cache::new(PROBED_NAMES_MAX),
@@ -128,7 +133,17 @@ impl Prefetcher {
             refreshes: HashMap::new(),
         }));
         let (fetching, calls) = (SingleFlight::default(), Arc::new(Semaphore::new(CALLS_MAX)));
-        Self { context, attributes, data, directories, fetching, probing: SingleFlight::default(), calls, state }
+        Self {
+            context,
+            attributes,
+            data,
+            directories,
+            fetching,
+            probing: SingleFlight::default(),
+            naming: SingleFlight::default(),
+            calls,
+            state,
+        }
     }
 
     /// The same prefetcher for the client of another view of the directories.
@@ -191,7 +206,8 @@ impl Prefetcher {
         };
         if outcome == Outcome::Miss {
             ledger.record_failure(Item::Metadata(key));
-            if event.needs.has(Needs::DATA) && self.data.lacks_head(file) {
+            let version_id = file.state().version_id();
+            if event.needs.has(Needs::DATA) && !self.data.has_chunk(file, version_id, 0) {
                 ledger.record_failure(Item::Head(key));
             }
         }
@@ -223,7 +239,13 @@ impl Prefetcher {
         if needs.is_empty() || !is_miss && (event.needs - earlier).is_empty() {
             return;
         }
-        if self.follow_history(user, Use { key, parent: event.parent.unwrap_or(Key::NONE), needs }, outcome, now) {
+        let used = Use { key, parent: event.parent.unwrap_or(Key::NONE), needs };
+        let follows_history = self.follow_history(user, used, outcome, now);
+        // Siblings are likely to be used in all the ways in which this file was.
+        let like = self.effective(file, needs | self.satisfiable(earlier & Needs::OPEN));
+        let visit = series::Visit { needs: like, is_late: outcome == Outcome::Late, follows_history };
+        let is_in_series = event.needs.has(Needs::DATA) && self.follow_series(&acting, file, visit);
+        if follows_history || is_in_series {
             return;
         }
         if file.kind() == FileKind::Directory && needs.has(Needs::LISTING | Needs::SEARCH) {
@@ -234,25 +256,14 @@ impl Prefetcher {
             };
             return self.follow_walk(&acting, file, step, now);
         }
-        // Siblings are likely to be used in all the ways in which this file was.
-        let needs = self.effective(file, needs | self.satisfiable(earlier & Needs::OPEN));
-        if let Some((page, index)) = listed.as_ref().filter(|_| event.needs.has(Needs::DATA)) {
-            let next = page.on_open(*index, outcome == Outcome::Late, || now);
-            let parent = event.parent.filter(|_| !next.is_empty()).map(|dir| (dir, needs - Needs::DATA));
-            let wants = parent.into_iter().chain(next.into_iter().map(|key| (key.into(), needs)));
-            self.start(&acting, Mechanism::InOrder, wants.collect());
-            if outcome != Outcome::Miss && page.is_opened_in_order() {
-                return;
-            }
-        }
         let was_prefetched = outcome != Outcome::Miss && prefetched_by.is_some_and(Mechanism::is_siblings);
         if let Some(dir) = event.parent.or(listed.map(|(page, _)| page.dir)).filter(|_| is_miss || was_prefetched) {
             let mut budget = None;
             self.state
                 .lock()
-                .activity(dir, now, |it| budget = it.on_file(key, self.cost_of(needs, size), is_miss, was_prefetched));
+                .activity(dir, now, |it| budget = it.on_file(key, self.cost_of(like, size), is_miss, was_prefetched));
             if let Some(budget) = budget {
-                tokio::spawn(self.clone().fetch_siblings(acting, (dir, key), needs, budget));
+                tokio::spawn(self.clone().fetch_siblings(acting, (dir, key), like, budget));
             }
         }
     }

@@ -259,6 +259,11 @@ impl RemoteSources {
             Some(cluster) => {
                 let source = ClusterSource::new(metered.clone(), cluster.coherence.clone(), name);
                 let context = ClusterContext::new(source, cluster.chunks.clone());
+                if let Some(metadata) = self.connections.client.metadata.clone() {
+                    let has_parts =
+                        move || metadata.read(|state| state.supports(forebay_meta::state::Feature::ChunkParts));
+                    forebay_cache::internal::fetch_parts_while(&context, has_parts);
+                }
                 CachedSource::clustered(name, context, cache.clone(), cached, seed)
             }
         };

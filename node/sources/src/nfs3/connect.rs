@@ -86,7 +86,7 @@ pub(super) enum ConnectError {
 }
 
 pub(super) fn start(engine: &Arc<Engine>) -> Vec<JoinHandle<()>> {
-    let links = (0..engine.scheduler.connections_max())
+    let links = (0..engine.scheduler.pool.max())
         .map(|index| tokio::spawn(permanent("a connection to a source", maintain_link(engine.clone(), index))));
     let mut tasks: Vec<_> = links.collect();
     tasks.push(tokio::spawn(permanent("the probe of a source", probe(engine.clone()))));
@@ -113,9 +113,8 @@ async fn sleep_unless_closed(engine: &Engine, delay: Duration) {
 
 /// Maintains the connection at index `index`, and reconnects with backoff.
 async fn maintain_link(engine: Arc<Engine>, index: usize) {
-    engine.closed.run_until_cancelled(engine.scheduler.until_wanted(index)).await;
     let (mut delay, mut last_error) = (RECONNECT_DELAY_MIN, String::new());
-    while !engine.closed.is_cancelled() {
+    while engine.closed.run_until_cancelled(engine.scheduler.pool.until_wanted(index)).await.is_some() {
         let dialled = tokio::select! {
             dialled = dial_nfs(&engine) => dialled,
             () = engine.closed.cancelled() => return,
@@ -130,7 +129,7 @@ async fn maintain_link(engine: Arc<Engine>, index: usize) {
                 is_redundant = engine.links().first().is_some_and(|first| first.peer.ip() != link.peer.ip());
                 engine.state.connected();
                 let start = Instant::now();
-                link.closed.cancelled().await;
+                engine.scheduler.pool.until_closed(index, &link).await;
                 engine.state.disconnected();
                 was_healthy = link.has_received() || start.elapsed() > RECONNECT_DELAY_MAX;
             }

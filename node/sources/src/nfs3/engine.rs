@@ -38,9 +38,11 @@ use crate::{
         credential,
         deadline::{Outage, guarded, with_deadline, with_watchdog},
         export_share::ExportShare,
+        flow::Flow,
         lanes::Lane,
         limit::{CALLS_INITIAL, Limit},
         link::{Callback, Link},
+        pool::Pool,
         scheduler::Scheduler,
     },
 };
@@ -177,6 +179,7 @@ pub(super) struct Shared {
     link_added: watch::Sender<()>,
     next_xid: AtomicU32,
     pub scheduler: Arc<Scheduler>,
+    pub flow: Arc<Flow>,
     pub outage: Outage,
     /// Mutations in flight.
     mutations: AtomicUsize,
@@ -190,8 +193,9 @@ impl Engine {
         let limit = Limit::new(CALLS_INITIAL, options.slots);
         // NFSv3 has no slots that a server could run out of.
         let supply = limit.max();
-        let scheduler = Scheduler::new(limit, supply, options.connections);
-        let links = vec![None; scheduler.connections_max()];
+        let flow = Arc::<Flow>::default();
+        let scheduler = Scheduler::new(limit, supply, Pool::new(options.connections), flow.clone());
+        let links = vec![None; scheduler.pool.max()];
         let path = options.path.clone();
         let shared = Arc::new(Shared {
             options,
@@ -208,6 +212,7 @@ impl Engine {
             link_added: watch::Sender::new(()),
             next_xid: AtomicU32::new(uuid::Uuid::new_v4().as_u128() as u32),
             scheduler,
+            flow,
             // The source counts as down until it first responds.
             outage: Outage::new(),
             mutations: AtomicUsize::new(0),
@@ -466,7 +471,7 @@ impl Engine {
                 continue;
             };
             self.counters.replied(request.kind, sent.elapsed());
-            admitted.replied(sent.elapsed());
+            admitted.replied(request.kind, sent.elapsed());
             if self.is_down() && (self.path.is_empty() || self.root.borrow().is_some()) {
                 self.set_down(false);
             }

@@ -170,7 +170,7 @@ async fn establish_on(
         created.fore,
         info,
         engine.operations_cap.clone(),
-        (engine.options.slots as usize, engine.options.connections),
+        (&engine.options, engine.flow.clone()),
     );
     engine.state.resolver.stay_at(link.peer.ip());
     session.install(0, link);

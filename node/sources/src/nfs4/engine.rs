@@ -57,6 +57,7 @@ use crate::{
     rpc::{
         deadline::{Outage, guarded, with_deadline, with_watchdog},
         export_share::ExportShare,
+        flow::Flow,
     },
 };
 
@@ -198,6 +199,8 @@ pub(super) struct Shared {
     /// Notified when `flags` is set.
     pub flagged: Notify,
     pub outage: Outage,
+    /// It outlives sessions.
+    pub flow: Arc<Flow>,
     renewed_ms: AtomicU64,
     pub started: Instant,
 }
@@ -227,6 +230,7 @@ impl Engine {
             flagged: Notify::new(),
             // The source counts as down until it first responds.
             outage: Outage::new(),
+            flow: Arc::default(),
             renewed_ms: AtomicU64::new(0),
             started: Instant::now(),
         });
@@ -525,7 +529,7 @@ impl Engine {
             match outcome {
                 SequenceOutcome::Done { sequence, replies } => {
                     self.on_sequence(session, &sequence);
-                    ticket.replied(sent.elapsed());
+                    ticket.replied(request.kind, sent.elapsed());
                     ticket.done(true);
                     return Attempt::Done(replies, length);
                 }
@@ -581,7 +585,7 @@ impl Engine {
 
     /// Processes a SEQUENCE result: records the lease renewal, and passes status flags to the background task.
     fn on_sequence(&self, session: &Session, reply: &SequenceOk) {
-        session.set_target(reply.session, reply.target_highest_slot);
+        session.set_target(reply.session, reply.target_highest_slot.min(reply.highest_slot));
         let flags = reply.status_flags;
         let now = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.renewed_ms.store(now, Ordering::Relaxed);

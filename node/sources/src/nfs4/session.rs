@@ -34,10 +34,13 @@ use super::{
     slots::{SlotUse, Slots},
     wire,
 };
+use crate::counters::Kind;
 use crate::resolve::internal::Head;
 use crate::rpc::{
+    flow::Flow,
     lanes::Lane,
     limit::Limit,
+    pool::Pool,
     scheduler::{Class, Permit, Scheduler},
 };
 
@@ -125,11 +128,12 @@ impl Session {
         fore: ChannelAttributes,
         info: ServerInfo,
         cap: Arc<AtomicUsize>,
-        (calls_max, connections): (usize, usize),
+        (options, flow): (&super::Nfs4Options, Arc<Flow>),
     ) -> Arc<Self> {
         let mut slots = Slots::default();
         slots.add(id, fore.max_requests);
-        let scheduler = Scheduler::new(Limit::new(slots.usable(), calls_max), slots.usable(), connections);
+        let limit = Limit::new(slots.usable(), options.slots as usize);
+        let scheduler = Scheduler::new(limit, slots.usable(), Pool::new(options.connections), flow);
         Arc::new(Self {
             id,
             clientid: exchange.reply.clientid,
@@ -144,7 +148,7 @@ impl Session {
             cap,
             dead: CancellationToken::new(),
             slots: Mutex::new(slots),
-            links: Mutex::new(vec![None; scheduler.connections_max()]),
+            links: Mutex::new(vec![None; scheduler.pool.max()]),
             scheduler,
             linked: Notify::new(),
         })
@@ -318,7 +322,7 @@ impl Session {
             () = self.dead.cancelled() => return Err(Dead),
             permit = self.scheduler.admit(class) => permit,
         };
-        let taken = self.slots.lock().take().ok_or(Dead)?;
+        let taken = self.slots.lock().take(permit.waited.is_some()).ok_or(Dead)?;
         Ok(SlotGuard { session: self.clone(), taken, sent: None, done: false, permit: Some(permit) })
     }
 
@@ -392,8 +396,8 @@ impl SlotGuard {
     }
 
     /// Records the time from sending the call to its reply.
-    pub fn replied(&self, latency: Duration) {
-        self.permit.iter().for_each(|permit| permit.replied(latency));
+    pub fn replied(&self, kind: Kind, latency: Duration) {
+        self.permit.iter().for_each(|permit| permit.replied(kind, latency));
     }
 
     pub fn is_of(&self, session: &Arc<Session>) -> bool {

@@ -86,7 +86,7 @@ pub(super) async fn leave_hung_heads(engine: Arc<Engine>) {
 
 /// Runs a session's maintenance tasks until it is lost.
 async fn monitor(engine: &Arc<Engine>, (client, heads): (&mut Client, &mut Heads), session: &Arc<Session>) {
-    let tasks: Vec<_> = (0..session.scheduler.connections_max())
+    let tasks: Vec<_> = (0..session.scheduler.pool.max())
         .map(|index| {
             tokio::spawn(permanent("a connection to a source", maintain_link(engine.clone(), session.clone(), index)))
         })
@@ -110,7 +110,7 @@ async fn monitor(engine: &Arc<Engine>, (client, heads): (&mut Client, &mut Heads
 
 /// Maintains the session's connection at index `index`, and reconnects with backoff.
 async fn maintain_link(engine: Arc<Engine>, session: Arc<Session>, index: usize) {
-    session.dead.run_until_cancelled(session.scheduler.until_wanted(index)).await;
+    let pool = &session.scheduler.pool;
     let mut delay = RECONNECT_DELAY_MIN;
     let mut current = session.links().into_iter().next().filter(|_| index == 0);
     while !session.dead.is_cancelled() {
@@ -119,11 +119,14 @@ async fn maintain_link(engine: Arc<Engine>, session: Arc<Session>, index: usize)
             engine.state.connected();
             let start = Instant::now();
             tokio::select! {
-                () = link.closed.cancelled() => {}
+                () = pool.until_closed(index, &link) => {}
                 () = session.dead.cancelled() => {}
             }
             engine.state.disconnected();
             was_healthy = link.has_received() || start.elapsed() > RECONNECT_DELAY_MAX;
+        }
+        if session.dead.run_until_cancelled(pool.until_wanted(index)).await.is_none() {
+            return;
         }
         if was_healthy {
             current = dial_into(&engine, &session, index).await;

@@ -3,8 +3,10 @@
 
 use std::ops::Range;
 
-use crate::{counters::Kind, read_window::SMALL_READ};
+use crate::counters::Kind;
 
+/// READs up to this size cost the source about as much as a GETATTR.
+pub(crate) const SMALL_READ: u64 = 16 << 10;
 /// A lookup may ask for this much data without being a transfer. That is what an OPEN of an unknown file asks for.
 const SMALL_PIGGYBACK: usize = 32 << 10;
 

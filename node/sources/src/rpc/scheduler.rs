@@ -7,29 +7,15 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::{
-    sync::{Notify, oneshot, watch},
+    sync::{Notify, oneshot},
     time::Instant,
 };
 
-use super::{
-    lanes::{self, Lane},
-    limit::Limit,
-    link::Link,
-};
+use super::{flow::Flow, lanes::Lane, limit::Limit, link::Link, pool::Pool};
+use crate::counters::Kind;
 
-/// The number of connections that makes the scheduler choose it.
-pub(crate) const AUTOMATIC: usize = 0;
-pub(crate) const CONNECTIONS_MAX: usize = 16;
-/// One for small calls and four for transfers.
-const CONNECTIONS_INITIAL: usize = 5;
-/// One for small calls, four for READs and four for WRITEs.
-const CONNECTIONS_DUPLEX: usize = 9;
-/// A connection with this many bytes in flight is near the limit of Linux's default socket buffers.
-const CONNECTION_BYTES: usize = 2 << 20;
 /// Socket buffers do not limit the rate to a nearer server, and each connection takes a reserved port.
 const DISTANT: Duration = Duration::from_millis(5);
-/// READs and WRITEs keep to separate connections for this long after the last transfer in the other direction.
-const SEPARATE_FOR: Duration = Duration::from_secs(10);
 
 /// Calls that are subject to the same limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,8 +81,6 @@ struct State {
     /// The waiting calls by their ticket numbers. No queue is empty.
     queues: BTreeMap<Class, BTreeMap<u64, oneshot::Sender<Permit>>>,
     next_ticket: u64,
-    last_read: Option<Instant>,
-    last_write: Option<Instant>,
     /// The last small call did not queue on the way or at the server.
     is_path_free: bool,
 }
@@ -151,9 +135,8 @@ impl State {
 pub(crate) struct Scheduler {
     state: Mutex<State>,
     short_of_slots: Notify,
-    /// The number of connections to keep.
-    connections: watch::Sender<usize>,
-    connections_max: usize,
+    pub pool: Pool,
+    flow: Arc<Flow>,
 }
 
 /// The right to have one call in flight, until it is dropped.
@@ -161,18 +144,16 @@ pub(crate) struct Scheduler {
 pub(crate) struct Permit {
     scheduler: Arc<Scheduler>,
     class: Class,
+    /// The time that the call has spent in its queue, if it had to.
+    pub waited: Option<Duration>,
 }
 
 /// A call's place in its queue.
 struct Queued<'a>(&'a Scheduler, Class, u64);
 
 impl Scheduler {
-    /// A scheduler for a server that grants `supply` slots. `connections` is a number, or [`AUTOMATIC`].
-    pub fn new(limit: Limit, supply: usize, connections: usize) -> Arc<Self> {
-        let (initial, connections_max) = match connections.min(CONNECTIONS_MAX) {
-            AUTOMATIC => (CONNECTIONS_INITIAL, CONNECTIONS_MAX),
-            fixed => (fixed, fixed),
-        };
+    /// A scheduler for a server that grants `supply` slots.
+    pub fn new(limit: Limit, supply: usize, pool: Pool, flow: Arc<Flow>) -> Arc<Self> {
         let state = State {
             limit,
             supply,
@@ -180,12 +161,9 @@ impl Scheduler {
             exports: BTreeMap::new(),
             queues: BTreeMap::new(),
             next_ticket: 0,
-            last_read: None,
-            last_write: None,
             is_path_free: true,
         };
-        let (state, connections) = (Mutex::new(state), watch::Sender::new(initial));
-        Arc::new(Self { state, short_of_slots: Notify::new(), connections, connections_max })
+        Arc::new(Self { state: Mutex::new(state), short_of_slots: Notify::new(), pool, flow })
     }
 
     /// Whether a call of this class would be queued now.
@@ -199,14 +177,17 @@ impl Scheduler {
             let mut state = self.state.lock();
             if !state.must_wait(class) {
                 state.count(class, 1);
-                return Permit { scheduler: self.clone(), class };
+                return Permit { scheduler: self.clone(), class, waited: None };
             }
             state.next_ticket += 1;
             let (ticket, (waiter, admitted)) = (state.next_ticket, oneshot::channel());
             state.queues.entry(class).or_default().insert(ticket, waiter);
             (Queued(self, class, ticket), admitted)
         };
-        admitted.await.expect("a waiter leaves its queue only with a permit, or when it is cancelled")
+        let began = Instant::now();
+        let mut permit = admitted.await.expect("a waiter leaves its queue only with a permit, or when it is cancelled");
+        permit.waited = Some(began.elapsed());
+        permit
     }
 
     /// Changes the state, and starts the calls for which that has made room.
@@ -218,7 +199,7 @@ impl Scheduler {
         };
         // The permit of a cancelled call is dropped here, which takes the lock again.
         for (class, waiter) in started {
-            let _ = waiter.send(Permit { scheduler: self.clone(), class });
+            let _ = waiter.send(Permit { scheduler: self.clone(), class, waited: None });
         }
     }
 
@@ -242,51 +223,23 @@ impl Scheduler {
         }
     }
 
-    /// The highest number of connections that will ever be wanted.
-    pub fn connections_max(&self) -> usize {
-        self.connections_max
-    }
-
-    /// Completes when the connection with this index is wanted.
-    pub async fn until_wanted(&self, index: usize) {
-        let _ = self.connections.subscribe().wait_for(|wanted| index < *wanted).await;
-    }
-
-    /// Picks one of the open connections for a call. Asks for more if transfers go both ways, or fill all of theirs.
+    /// Picks one of the open connections for a call.
     pub fn choose(&self, links: &[Arc<Link>], lane: Lane) -> Option<Arc<Link>> {
-        let (mut state, now) = (self.state.lock(), Instant::now());
-        let opposite = match lane {
-            Lane::Small | Lane::Slow => None,
-            Lane::Read => {
-                state.last_read = Some(now);
-                state.last_write
-            }
-            Lane::Write => {
-                state.last_write = Some(now);
-                state.last_read
-            }
-        };
-        let is_duplex = opposite.is_some_and(|at| now - at < SEPARATE_FOR);
-        let link = links[lanes::candidates(links.len(), lane, is_duplex)].iter().min_by_key(|link| link.load())?;
-        let is_full = lane.is_transfer() && link.load() >= CONNECTION_BYTES;
-        let needs_more = is_full && state.is_path_free && state.limit.round_trip() >= DISTANT;
-        let wanted = if needs_more { links.len() + 1 } else { 0 };
-        let wanted = wanted.max(if is_duplex { CONNECTIONS_DUPLEX } else { 0 }).min(self.connections_max);
-        if wanted > links.len() {
-            self.connections.send_if_modified(|count| std::mem::replace(count, wanted.max(*count)) < wanted);
-        }
-        Some(link.clone())
+        self.pool.choose(links, lane, || self.state.lock().is_path_free && self.flow.round_trip() >= DISTANT)
     }
 }
 
 impl Permit {
     /// Records the time from sending the call to its reply.
-    pub fn replied(&self, latency: Duration) {
-        let Self { scheduler, class } = self;
+    pub fn replied(&self, kind: Kind, latency: Duration) {
+        let Self { scheduler, class, waited } = self;
+        let is_lookup = class.lane == Lane::Small && matches!(kind, Kind::Look | Kind::Lookup | Kind::GetAttr);
+        let lookup = is_lookup.then(|| latency + waited.unwrap_or_default());
         scheduler.update(|state| {
             // Only the queue of the same class counts: prompt replies say nothing about a file system that hangs.
             let (has_queue, may_grow) = (state.queues.contains_key(class), state.limit.calls() < 2 * state.supply);
-            let is_prompt = state.limit.sample((class.lane, latency), (has_queue, may_grow), std::time::Instant::now());
+            let is_prompt = scheduler.flow.on_reply((class.lane, latency), has_queue, lookup);
+            state.limit.on_reply(is_prompt, has_queue && may_grow);
             if class.lane == Lane::Small {
                 state.is_path_free = is_prompt;
             }
@@ -315,11 +268,15 @@ mod tests {
     use tokio::{sync::Semaphore, time::sleep};
 
     use super::*;
-    use crate::{counters::Kind, rpc::export_share::ExportShare};
+    use crate::rpc::export_share::ExportShare;
 
     const ROUND_TRIP: Duration = Duration::from_millis(70);
     const SMALL: Class =
         Class { export: 1, has_siblings: false, lane: Lane::Small, is_prefetch: false, has_data: false };
+
+    fn new_scheduler(limit: Limit, supply: usize) -> Arc<Scheduler> {
+        Scheduler::new(limit, supply, Pool::new(1), Arc::default())
+    }
 
     fn take_all(scheduler: &Arc<Scheduler>, class: Class) -> Vec<Permit> {
         std::iter::from_fn(|| scheduler.admit(class).now_or_never()).collect()
@@ -327,7 +284,7 @@ mod tests {
 
     #[tokio::test]
     async fn transfers_and_prefetching_leave_slots_to_small_calls_and_follow_the_servers_target() {
-        let scheduler = Scheduler::new(Limit::new(64, 64), 64, 1);
+        let scheduler = new_scheduler(Limit::new(64, 64), 64);
         let (read, write) = (Class { lane: Lane::Read, ..SMALL }, Class { lane: Lane::Write, ..SMALL });
         for (target, expected) in [(64, [32, 16, 16]), (16, [8, 4, 4]), (1, [1, 0, 0])] {
             scheduler.set_supply(target);
@@ -342,7 +299,7 @@ mod tests {
 
     #[tokio::test]
     async fn reads_and_writes_of_any_size_leave_slots_to_lookups() {
-        let (scheduler, share) = (Scheduler::new(Limit::new(64, 64), 64, 1), ExportShare::default());
+        let (scheduler, share) = (new_scheduler(Limit::new(64, 64), 64), ExportShare::default());
         for (first, expected) in
             [((Kind::Read, 100), [60, 0, 4]), ((Kind::Look, 100), [60, 0, 4]), ((Kind::Read, 1 << 20), [48, 12, 4])]
         {
@@ -354,7 +311,7 @@ mod tests {
 
     #[tokio::test]
     async fn export_leaves_a_quarter_of_each_kind_of_slot_to_its_siblings() {
-        let scheduler = Scheduler::new(Limit::new(8, 8), 8, 1);
+        let scheduler = new_scheduler(Limit::new(8, 8), 8);
         for (is_prefetch, expected) in [(false, [6, 2]), (true, [3, 1])] {
             let class = |export| Class { export, has_siblings: true, is_prefetch, ..SMALL };
             let taken = [1, 2].map(|export| take_all(&scheduler, class(export)));
@@ -365,7 +322,7 @@ mod tests {
     /// 300 clients make 20 calls each to a server with this many threads, which grants 64 slots for each session. Returns
     /// the median time of a call and the final number of slots.
     async fn run_farm(threads: usize) -> (Duration, usize) {
-        let (scheduler, server) = (Scheduler::new(Limit::new(64, 1024), 64, 1), Semaphore::new(threads));
+        let (scheduler, server) = (new_scheduler(Limit::new(64, 1024), 64), Semaphore::new(threads));
         let client = async || {
             let mut times = Vec::new();
             for _ in 0..20 {
@@ -374,7 +331,7 @@ mod tests {
                 let sent = Instant::now();
                 let _thread = server.acquire().await;
                 sleep(ROUND_TRIP).await;
-                permit.replied(sent.elapsed());
+                permit.replied(Kind::Look, sent.elapsed());
                 times.push(began.elapsed());
             }
             times
@@ -404,13 +361,13 @@ mod tests {
 
     #[tokio::test]
     async fn calls_that_hang_get_no_more_slots_when_others_are_prompt() {
-        let scheduler = Scheduler::new(Limit::new(8, 1024), 1024, 1);
+        let scheduler = new_scheduler(Limit::new(8, 1024), 1024);
         let write = Class { lane: Lane::Write, ..SMALL };
         let _hung = take_all(&scheduler, write);
         let mut waiting = Box::pin(scheduler.admit(write));
         for _ in 0..100 {
             assert!((&mut waiting).now_or_never().is_none());
-            scheduler.admit(SMALL).await.replied(ROUND_TRIP);
+            scheduler.admit(SMALL).await.replied(Kind::Look, ROUND_TRIP);
         }
     }
 }

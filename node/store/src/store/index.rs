@@ -334,12 +334,17 @@ impl Index {
 
     /// Looks up a chunk.
     pub fn find(&self, key: &ChunkKey) -> Option<Chunk> {
+        let chunks = self.of_version(key);
+        chunks.binary_search_by_key(&key.index, |chunk| chunk.index).ok().map(|at| chunks[at])
+    }
+
+    /// The chunks in the file and version of `key`.
+    pub(super) fn of_version(&self, key: &ChunkKey) -> &[Chunk] {
         let (hash, at) = self.hash(key.file);
         let shard = &self.shards[at];
         let (file, version) = (file_words(key.file), version_words(key.version));
-        let entry = shard.files.find(hash, |entry| entry.file == file && entry.version == version)?;
-        let chunks = shard.chunks(entry);
-        chunks.binary_search_by_key(&key.index, |chunk| chunk.index).ok().map(|at| chunks[at])
+        let entry = shard.files.find(hash, |entry| entry.file == file && entry.version == version);
+        entry.map_or(&[], |entry| shard.chunks(entry))
     }
 
     /// Updates a chunk's flags or last use in place, and returns its former entry.

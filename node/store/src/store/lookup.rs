@@ -251,6 +251,14 @@ impl Store {
         self.core.lock().index.find(key).map(|chunk| chunk.length())
     }
 
+    /// The indices within a range that are on the device, in the file and version of `key`.
+    pub(crate) fn indices_within(&self, key: &ChunkKey, indices: Range<u32>) -> Vec<u32> {
+        let core = self.core.lock();
+        let chunks = core.index.of_version(key);
+        let [from, to] = [indices.start, indices.end].map(|index| chunks.partition_point(|it| it.index() < index));
+        chunks[from..to].iter().map(index::Chunk::index).collect()
+    }
+
     pub(crate) fn versions(&self, file: u128) -> Vec<u64> {
         self.core.lock().index.versions(file).collect()
     }

@@ -4,6 +4,7 @@
 //! call. The client sends a call once no more than BESIDE earlier ones lack their reply, and takes no time itself.
 
 use std::{
+    collections::{HashMap, HashSet},
     ops::ControlFlow,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
@@ -16,6 +17,7 @@ use forebay_fixtures::{
     upstream::Upstream,
     wire::Wire,
 };
+use forebay_store::internal::parts::BLOCK;
 use forebay_vfs::{
     SourceError,
     volume::{Object, Volume},
@@ -34,7 +36,7 @@ struct Call {
 
 #[derive(Debug, Default)]
 pub struct Job {
-    files: std::collections::HashMap<String, u64>,
+    files: HashMap<String, u64>,
     calls: Vec<Call>,
 }
 
@@ -47,14 +49,16 @@ pub struct Cost {
     pub bytes: u64,
 }
 
+impl std::fmt::Display for Cost {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:.2} s/{} calls/{:.1} MB", self.time.as_secs_f64(), self.calls, self.bytes as f64 / 1e6)
+    }
+}
+
 impl Job {
     pub fn recorded(name: &str) -> Self {
         let path = format!("{}/tests/cache/applications/recordings/{name}.txt", env!("CARGO_MANIFEST_DIR"));
-        Self::parse(&std::fs::read_to_string(path).unwrap())
-    }
-
-    pub fn parse(text: &str) -> Self {
-        let mut job = Self::default();
+        let (text, mut job) = (std::fs::read_to_string(path).unwrap(), Self::default());
         for fields in text.lines().map(|line| line.split(' ').collect::<Vec<_>>()) {
             let number = |at: usize| fields.get(at).map_or(0, |field| field.parse().unwrap());
             if fields[0] == "file" {
@@ -77,6 +81,18 @@ impl Job {
 
     fn length(&self, call: &Call) -> u64 {
         self.files.get(&call.path).map_or(0, |size| size.saturating_sub(call.offset).min(call.count))
+    }
+
+    /// The bytes of the blocks that the job touches.
+    pub fn bytes_of_blocks(&self) -> u64 {
+        let blocks = self.calls.iter().filter(|call| self.length(call) > 0).flat_map(|call| {
+            (call.offset / BLOCK..(call.offset + self.length(call)).div_ceil(BLOCK)).map(|block| (&call.path, block))
+        });
+        blocks
+            .collect::<HashSet<_>>()
+            .into_iter()
+            .map(|(path, block)| BLOCK.min(self.files[path] - block * BLOCK))
+            .sum()
     }
 
     async fn play<F: Future<Output = ()>>(&self, send: impl Fn(usize) -> F) -> Duration {
@@ -123,7 +139,7 @@ impl Job {
 
 struct Client {
     volume: CachedVolume,
-    handles: Mutex<std::collections::HashMap<String, Arc<dyn Object>>>,
+    handles: Mutex<HashMap<String, Arc<dyn Object>>>,
 }
 
 impl Client {

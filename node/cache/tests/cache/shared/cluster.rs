@@ -221,6 +221,8 @@ pub struct Cluster {
     pub upstream: Arc<Upstream>,
     pub net: Arc<Net>,
     pub members: BTreeMap<NodeId, Member>,
+    /// Whether the cluster version allows parts of chunks.
+    pub has_parts: Arc<AtomicBool>,
     meta: Arc<Mutex<MetadataStore>>,
     task: Option<tokio::task::JoinHandle<()>>,
     clients: HostFactory,
@@ -301,6 +303,7 @@ impl Cluster {
             upstream,
             net: Arc::new(Net { random: Mutex::new(fastrand::Rng::with_seed(seed())), ..Net::default() }),
             members: BTreeMap::new(),
+            has_parts: Arc::new(true.into()),
             meta: Arc::new(Mutex::new(meta)),
             task: None,
             clients,
@@ -341,6 +344,8 @@ impl Cluster {
         let transfers = Transfers::new(cache.clone(), wire.clone(), coherence.clone());
         self.net.handlers.lock().unwrap().extend(transfers.handlers().map(|(topic, handler)| ((id, topic), handler)));
         let sharing = ClusterContext::new(source, wire);
+        let has_parts = self.has_parts.clone();
+        forebay_cache::internal::fetch_parts_while(&sharing, move || has_parts.load(Ordering::Relaxed));
         let cached = CachedSource::clustered(EXPORT, sharing, cache.clone(), options, id.0 << 32 | u64::from(epoch));
         let chunks = Arc::new(ChunkService::new(cache));
         chunks.add(&cached);

@@ -11,6 +11,7 @@ mod growth;
 mod histories;
 mod inheritance;
 mod outside_writers;
+mod parts;
 mod pnfs;
 mod prefetch;
 mod publishing;

@@ -74,7 +74,7 @@ async fn expired_tree_is_revalidated_by_listings_and_shows_out_of_band_changes()
 }
 
 #[apply(in_virtual_time)]
-async fn first_chunk_of_a_file_seen_while_it_was_new_is_fetched_once() {
+async fn beginning_of_a_file_seen_while_it_was_new_is_fetched_once() {
     let cluster = Cluster::start(3, options(Consistency::CloseToOpen)).await;
     cluster.files.put("large", vec![7; 3 << 20]);
     let files = cluster.lookup_everywhere(b"large").await;
@@ -86,7 +86,8 @@ async fn first_chunk_of_a_file_seen_while_it_was_new_is_fetched_once() {
         volume.refresh_to_open(&superuser(), &file).await.unwrap();
         assert_eq!(volume.read(&superuser(), &file, 0, 1).await.unwrap().0[..], [7]);
     }
-    assert_eq!(cluster.upstream.read_bytes.load(Ordering::Relaxed) >> 20, 1, "chunks read from the source");
+    let read = cluster.upstream.read_bytes.load(Ordering::Relaxed);
+    assert!((1..=1 << 20).contains(&read), "{read} bytes of the first chunk");
 }
 
 #[apply(in_virtual_time)]

@@ -8,6 +8,7 @@ use std::{
 
 use forebay_cache::{CachedOptions, CachedVolume, Consistency, Policy};
 use forebay_fixtures::{apply, superuser, user};
+use forebay_store::internal::parts::BLOCK;
 use forebay_vfs::{
     Credentials, FileKind, SourceError,
     volume::{Object, Volume},
@@ -328,7 +329,8 @@ async fn attributes_in_steady_use_are_refreshed_until_the_use_stops() {
 async fn file_that_keeps_changing_is_not_fetched_beyond_what_is_read() {
     const MIB: u64 = 1 << 20;
     let client = Client::start(Consistency::CloseToOpen, &["large".into()]).await;
-    for round in 0..2 {
+    // In the second round the beginning is fetched while the OPEN waits, before the change is known.
+    for (round, expected) in (0..).zip([3..=32, 2..=4, 2..=2]) {
         client.bench.files.put("large", vec![round; 8 << 20]);
         client.bench.settle().await;
         client.bench.upstream.read_bytes.store(0, Ordering::Relaxed);
@@ -338,13 +340,13 @@ async fn file_that_keeps_changing_is_not_fetched_beyond_what_is_read() {
             assert_eq!(client.volume.read(&client.user, &file, offset, 1).await.unwrap().0[..], [round]);
         }
         client.calls().await;
-        let chunks = client.bench.upstream.read_bytes.load(Ordering::Relaxed) / MIB;
-        assert!(if round == 0 { chunks > 2 } else { chunks == 2 }, "{chunks} chunks in round {round}");
+        let blocks = client.bench.upstream.read_bytes.load(Ordering::Relaxed) / BLOCK;
+        assert!(expected.contains(&blocks), "{blocks} blocks in round {round}");
     }
 }
 
 #[apply(in_virtual_time)]
-async fn first_chunk_that_was_not_read_is_not_prefetched_for_later_versions() {
+async fn beginning_that_was_not_read_is_not_prefetched_for_later_versions() {
     let client = Client::start(Consistency::CloseToOpen, &["large".into()]).await;
     let mut unread = 0;
     for round in 0..3 {
@@ -358,9 +360,9 @@ async fn first_chunk_that_was_not_read_is_not_prefetched_for_later_versions() {
         client.bench.settle().await;
         client.volume.refresh_to_open(&client.user, &client.lookup("large").await.unwrap()).await.unwrap();
         client.calls().await;
-        unread += client.bench.upstream.read_bytes.swap(0, Ordering::Relaxed) >> 20;
+        unread += client.bench.upstream.read_bytes.swap(0, Ordering::Relaxed).min(1);
     }
-    assert_eq!(unread, 1, "chunks fetched for a file that was opened but never read");
+    assert_eq!(unread, 1, "versions fetched of a file that was opened but never read");
 }
 
 #[apply(in_virtual_time)]

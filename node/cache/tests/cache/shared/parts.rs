@@ -1,0 +1,150 @@
+//! Parts of chunks: a miss costs the source its blocks, once for the whole cluster.
+
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use forebay_cache::{
+    CachedFile, CachedOptions, Consistency,
+    manage::{Target, progress::Progress},
+};
+use forebay_fixtures::{apply, model::pattern, superuser, virtual_time::seed};
+use forebay_meta::state::NodeId;
+use forebay_store::internal::parts::BLOCK;
+
+use crate::shared::cluster::{Cluster, options};
+
+const MIB: u64 = 1 << 20;
+const SIZE: u64 = 40 * MIB + 70_001;
+
+struct Scene {
+    cluster: Cluster,
+    content: Vec<u8>,
+}
+
+impl Scene {
+    async fn start(nodes: u64, options: CachedOptions) -> Self {
+        let (cluster, content) = (Cluster::start(nodes, options).await, pattern(SIZE as usize));
+        cluster.files.put("f", &content);
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        Self { cluster, content }
+    }
+
+    async fn without_prefetching(nodes: u64) -> Self {
+        let scene = Self::start(nodes, options(Consistency::CloseToOpen)).await;
+        scene.cluster.members.values().for_each(|node| node.cached.set_prefetching(false));
+        scene
+    }
+
+    async fn open(&self, node: u64) -> Arc<CachedFile> {
+        let node = self.cluster.node(node);
+        let file = node.cached.lookup(&superuser(), &node.root, b"f").await.unwrap();
+        node.cached.refresh_to_open(&superuser(), &file).await.unwrap();
+        file
+    }
+
+    async fn read(&self, node: u64, offset: u64, count: u64) {
+        let (file, cached) = (self.open(node).await, &self.cluster.node(node).cached);
+        let (data, is_eof) = match cached.read_now(&file, offset, count as usize) {
+            Some(read) => read,
+            None => cached.read(&superuser(), &file, offset, count as usize).await.unwrap(),
+        };
+        let end = SIZE.min(offset + count);
+        assert!(data == self.content[offset as usize..end as usize] && is_eof == (end == SIZE), "{offset}+{count}");
+    }
+
+    /// The bytes that the source has sent since the last call, once all fetches have ended.
+    async fn take_fetched(&self) -> u64 {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        self.cluster.upstream.read_bytes.swap(0, Relaxed)
+    }
+
+    async fn target(&self, node: u64) -> Target {
+        let (top, node) = (self.open(node).await, self.cluster.node(node));
+        let (source, above) = (node.cached.clone(), Some(node.root.clone()));
+        Target { source, user: superuser(), top, above, name: "f".into(), label: "f".into(), pattern: None }
+    }
+
+    /// What `forebay check` reports.
+    async fn cached_bytes(&self) -> u64 {
+        let progress = Progress::default();
+        self.target(1).await.check(&progress, None).await;
+        progress.now().0.ram_bytes
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn concurrent_unaligned_reads_fetch_each_touched_block_once() {
+    let (scene, mut random) = (Scene::without_prefetching(3).await, fastrand::Rng::with_seed(seed()));
+    scene.cluster.upstream.delay_us.store(5_000, Relaxed);
+    let mut blocks = std::collections::HashSet::new();
+    for _ in 0..12 {
+        let read = |_| (random.u64(1..=3), random.u64(..SIZE), random.u64(1..2 << 20) >> random.u32(..12) | 1);
+        let reads: Vec<_> = (0..16).map(read).collect();
+        futures_util::future::join_all(reads.iter().map(|it| scene.read(it.0, it.1, it.2))).await;
+        blocks.extend(reads.iter().flat_map(|(_, at, count)| at / BLOCK..SIZE.min(at + count).div_ceil(BLOCK)));
+    }
+    assert_eq!(scene.take_fetched().await, blocks.iter().map(|block| BLOCK.min(SIZE - block * BLOCK)).sum::<u64>());
+}
+
+#[apply(in_virtual_time)]
+async fn parts_are_found_after_the_cluster_has_grown() {
+    let mut scene = Scene::without_prefetching(2).await;
+    for (node, fetched) in [(1, 40 * BLOCK), (5, 0)] {
+        for chunk in 0..40 {
+            scene.read(node, chunk * MIB + 200_000, 100).await;
+        }
+        assert_eq!(scene.take_fetched().await, fetched);
+        for node in (3..=5).map(NodeId) {
+            scene.cluster.join(node, options(Consistency::CloseToOpen)).await;
+            scene.cluster.members[&node].cached.set_prefetching(false);
+        }
+        scene.cluster.wait_converged().await;
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn chunk_that_many_reads_touch_is_completed() {
+    let scene = Scene::start(1, options(Consistency::CloseToOpen)).await;
+    scene.cluster.upstream.delay_us.store(1_000, Relaxed);
+    for block in [3, 12, 6, 15, 1, 9, 4, 13] {
+        scene.read(1, 5 * MIB + block * BLOCK + 7, 100).await;
+    }
+    assert_eq!((scene.take_fetched().await, scene.cached_bytes().await), (MIB, MIB));
+    scene.read(1, 5 * MIB, 100).await;
+    assert_eq!(scene.take_fetched().await, 0);
+}
+
+#[apply(in_virtual_time)]
+async fn check_evict_and_new_versions_cover_parts() {
+    let mut scene = Scene::without_prefetching(1).await;
+    for is_evicted in [true, false] {
+        for (offset, count) in [(100, 1), (3 * MIB - 1, 2), (SIZE - 1, 1)] {
+            scene.read(1, offset, count).await;
+        }
+        let bytes = 3 * BLOCK + SIZE % BLOCK;
+        assert_eq!((scene.take_fetched().await, scene.cached_bytes().await), (bytes, bytes));
+        if is_evicted {
+            scene.target(1).await.evict(&Progress::default()).await;
+        } else {
+            scene.content[100] ^= 1;
+            scene.cluster.files.write_at("f", 100, &scene.content[100..101]);
+            tokio::time::sleep(Duration::from_secs(3)).await;
+        }
+        assert_eq!(scene.cached_bytes().await, 0);
+    }
+    scene.read(1, 100, 1).await;
+}
+
+#[apply(in_virtual_time)]
+async fn only_whole_chunks_are_fetched_until_the_upgrade_is_finalised() {
+    let scene = Scene::without_prefetching(3).await;
+    for (has_parts, offset, unit) in [(false, 0, MIB), (true, 9 * MIB, BLOCK)] {
+        scene.cluster.has_parts.store(has_parts, Relaxed);
+        for node in 1..=3 {
+            scene.read(node, offset + 5, 10).await;
+        }
+        assert_eq!(scene.take_fetched().await, unit);
+    }
+}
