@@ -266,6 +266,7 @@ mod tests {
         })
     }
 
+    #[allow(deprecated)]
     #[test]
     fn sequential_open_prefetch_crosses_page_boundaries() {
         let (first, second, other) = (page(1..51), page(51..91), page(91..100));

@@ -9,16 +9,25 @@ use forebay_vfs::{
     remote::{DataRead, LookupOptions, LookupResult, RequestContext},
 };
 
-use crate::rpc::flow::{Flow, Transfer};
+use crate::rpc::{
+    export_share::ExportShare,
+    flow::{Flow, Transfer},
+};
 
 /// Runs a READ under flow control. Its deadline begins when it is sent.
 pub(crate) async fn read(
-    flow: &Flow,
+    (flow, share): (&Flow, &ExportShare),
     by: &RequestContext,
     (file, offset, count): (&ObjectId, u64, u32),
     request: Pin<&mut impl Future<Output = Result<DataRead, SourceError>>>,
 ) -> Result<DataRead, SourceError> {
-    let transfer = Transfer { file: Some(*file), offset, bytes: count.into(), purpose: by.purpose };
+    let transfer = Transfer {
+        file: Some(*file),
+        export: share.among_siblings(),
+        offset,
+        bytes: count.into(),
+        purpose: by.purpose,
+    };
     flow.read(transfer, request, |read| read.data.bytes.len() as u64).await
 }
 
@@ -129,7 +138,7 @@ macro_rules! remote_source {
                     count: u32,
                 ) -> Result<DataRead, SourceError> {
                     let read = std::pin::pin!(self.engine.with_deadline(self.read_data(by, file, offset, count)));
-                    crate::adapter::read(&self.engine.flow, by, (file, offset, count), read).await
+                    crate::adapter::read((&self.engine.flow, &self.engine.share), by, (file, offset, count), read).await
                 }
 
                 async fn fetch(
@@ -140,7 +149,7 @@ macro_rules! remote_source {
                     count: u32,
                 ) -> Result<DataRead, SourceError> {
                     let read = std::pin::pin!(self.engine.with_watchdog(self.read_data(by, file, offset, count)));
-                    crate::adapter::read(&self.engine.flow, by, (file, offset, count), read).await
+                    crate::adapter::read((&self.engine.flow, &self.engine.share), by, (file, offset, count), read).await
                 }
 
                 async fn write(

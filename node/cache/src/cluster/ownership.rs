@@ -25,7 +25,6 @@ use super::{
     transport::{ChunkRequest, PeerFetch},
 };
 use crate::{
-    CHUNK,
     counters::CachedCounters,
     dir_page::OwnershipStamp,
     file::FileState,
@@ -118,7 +117,7 @@ impl Ownership for ClusterContext {
     }
 
     async fn fetch_part(&self, key: ChunkKey, range: Range<u32>, counters: &CachedCounters) -> PartFetch {
-        let route = self.coherence().data_route(FileKey::of_digest(key.file), u64::from(key.index) * CHUNK);
+        let route = self.coherence().data_route(FileKey::of_digest(key.file), super::layout::chunk_offset(key.index));
         let (Route::At(node), length) = (route, range.len() as u64) else { return PartFetch::Miss };
         let fetched = self.chunks.fetch_part(node, self.coherence().epoch(), key, range);
         let fetched = tokio::time::timeout(self.hedge_after(node), fetched).await;

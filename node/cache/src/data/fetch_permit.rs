@@ -46,10 +46,12 @@ mod tests {
     #[tokio::test]
     async fn stuck_fetch_does_not_block_others() {
         let permits = Account::new(CHUNK_BYTES);
-        let mut stuck = FetchPermit::acquire(&permits).await;
+        let mut stuck = FetchPermit::acquire(&permits, crate::CHUNK).await;
         stuck.during(Box::pin(async {})).await;
         assert_eq!(permits.used(), CHUNK_BYTES);
-        let other = stuck.during(Box::pin(tokio::time::timeout(SLOW_FETCH * 10, FetchPermit::acquire(&permits)))).await;
+        let other = stuck
+            .during(Box::pin(tokio::time::timeout(SLOW_FETCH * 10, FetchPermit::acquire(&permits, crate::CHUNK))))
+            .await;
         drop(other.expect("the slow fetch has released its permit"));
         stuck.reacquire().await;
         assert_eq!(permits.used(), CHUNK_BYTES);

@@ -356,8 +356,9 @@ impl DataCache {
             return self.read_uncached(user, file, index, range).await;
         };
         let (chunk, blocks) = ((target.key.index, target.length), Blocks::covering(&range));
-        let prefers_part =
-            is_isolated && target.length >= 2 * PART_MAX && self.prefers_part(self.touches.record(&target.key));
+        let touches = (is_isolated && target.length >= 2 * PART_MAX).then(|| self.touches.record(&target.key));
+        let is_exact = touches.is_some_and(|touches| self.reads_exactly(file, &target, touches));
+        let prefers_part = is_exact || touches.is_some_and(|touches| self.prefers_part(touches));
         if prefers_part && let Some(part) = self.part_from_store(&target, &range).await {
             self.take_unread(file, chunk, blocks);
             return Ok(part);
@@ -375,11 +376,13 @@ impl DataCache {
         if is_churning(file, &target, &range) {
             return self.read_uncached(user, file, index, range).await;
         }
-        if prefers_part
-            && !self.fetching.blocks_of(target.scope()).contains(blocks)
-            && let Some(part) = self.part_from_owner((user, file), (&target, &range)).await
-        {
-            return part;
+        if prefers_part && !self.fetching.blocks_of(target.scope()).contains(blocks) {
+            if let Some(part) = self.part_from_owner((user, file), (&target, &range)).await {
+                return part;
+            }
+            if is_exact {
+                return self.read_uncached(user, file, index, range).await;
+            }
         }
         let began = Instant::now();
         let fetched = self.fetch_range(user, file, target, &range).await;

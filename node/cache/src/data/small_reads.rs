@@ -22,6 +22,7 @@ use crate::{CHUNK, WaitCause, file::CachedFile, ownership::PartFetch};
 pub(crate) const PART_MAX: u64 = 64 << 10;
 /// A cached chunk is moved whole at this many recent small reads.
 const TOUCHES_TO_PROMOTE: u32 = 8;
+const TOUCHES_TO_FETCH: u32 = 3;
 const SLOTS: Range<u64> = 8..1 << 20;
 
 /// Counts the small reads of recently touched chunks. It is lossy: a slot has one chunk.
@@ -53,6 +54,12 @@ impl DataCache {
     /// Whether a cached chunk with this many recent small reads should stay where it is.
     pub(super) fn prefers_part(&self, touches: u32) -> bool {
         touches < TOUCHES_TO_PROMOTE && self.cache.is_ram_full()
+    }
+
+    /// Whether a miss with this many recent small reads bypasses the cache. That is so only while the nodes of a cluster
+    /// cannot exchange parts, so that it would cost a whole chunk.
+    pub(super) fn reads_exactly(&self, file: &CachedFile, target: &ChunkTarget, touches: u32) -> bool {
+        touches < TOUCHES_TO_FETCH && !target.has_parts && !file.is_small()
     }
 
     pub(super) async fn part_from_store(&self, target: &ChunkTarget, range: &Range<u64>) -> Option<Bytes> {

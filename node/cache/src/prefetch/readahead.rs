@@ -236,7 +236,8 @@ impl Stream {
                 let expected = self.run.start.saturating_add(shorter);
                 [(earned.min(expected), Basis::Earned), (expected, Basis::Expected)]
             }
-            _ if !is_established || shorter > 0 && length <= longer.min(2 * shorter) => return Vec::new(),
+            // Longer runs may have been other clients', and a pause would cost more than a window of waste.
+            _ if !is_established || length <= longer.min(2 * shorter).min(WINDOW_MIN * CHUNK) => return Vec::new(),
             _ => [(earned, Basis::Earned), (beyond(length.saturating_mul(HOPE), CHUNK), Basis::Hoped)],
         };
         let furthest = beyond(file.limit.min(self.window) * CHUNK, CHUNK).min(file.size);

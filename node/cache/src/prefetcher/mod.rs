@@ -207,7 +207,7 @@ impl Prefetcher {
         if outcome == Outcome::Miss {
             ledger.record_failure(Item::Metadata(key));
             let version_id = file.state().version_id();
-            if event.needs.has(Needs::DATA) && !self.data.has_chunk(file, version_id, 0) {
+            if event.needs.has(Needs::DATA) && !self.data.has_head(file, version_id) {
                 ledger.record_failure(Item::Head(key));
             }
         }

@@ -143,7 +143,7 @@ pub(super) struct Engine {
     pub mount_wanted: Notify,
     /// Cancelled when the source or the connection is closed.
     pub released: CancellationToken,
-    share: ExportShare,
+    pub share: ExportShare,
 }
 
 impl std::ops::Deref for Engine {

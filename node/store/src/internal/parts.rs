@@ -152,7 +152,8 @@ pub fn of(cache: &Cache, chunk: &ChunkKey) -> Vec<ChunkKey> {
     found.extend(cache.stores.running().flat_map(|store| store.indices_within(&stored, indices(chunk))));
     found.sort_unstable();
     found.dedup();
-    found.into_iter().map(|index| ChunkKey { index, ..*chunk }).collect()
+    // An entry stays listed after it has expired.
+    found.into_iter().map(|index| ChunkKey { index, ..*chunk }).filter(|part| cache.contains(part).is_some()).collect()
 }
 
 /// The blocks of a chunk that are cached.
@@ -160,17 +161,17 @@ pub fn held(cache: &Cache, chunk: &ChunkKey) -> Blocks {
     if cache.contains(chunk).is_some() {
         return Blocks::ALL;
     }
-    let parts = of(cache, chunk).into_iter().filter(|part| cache.contains(part).is_some());
-    parts.map(|part| locate(part.index).1).fold(Blocks::NONE, BitOr::bitor)
+    of(cache, chunk).into_iter().map(|part| locate(part.index).1).fold(Blocks::NONE, BitOr::bitor)
 }
 
 /// A range of a chunk, if one part in RAM has all of it, and that part's key.
 pub fn in_ram(cache: &Cache, chunk: &ChunkKey, range: &Range<u64>) -> Option<(ChunkKey, Bytes)> {
     let found = cache.ram.indices_within(&cache.inherited.key(chunk), indices(chunk));
-    let index = found.into_iter().find(|index| locate(*index).1.contains(Blocks::covering(range)))?;
-    let key = ChunkKey { index, ..*chunk };
-    let bytes = cut(&cache.ram(&key)?, locate(index).1, range);
-    (bytes.len() as u64 == range.end - range.start).then_some((key, bytes))
+    found.into_iter().filter(|index| locate(*index).1.contains(Blocks::covering(range))).find_map(|index| {
+        let key = ChunkKey { index, ..*chunk };
+        let bytes = cut(&cache.ram(&key)?, locate(index).1, range);
+        (bytes.len() as u64 == range.end - range.start).then_some((key, bytes))
+    })
 }
 
 /// What the data of a run has of a range of its chunk.

@@ -138,13 +138,37 @@ async fn check_evict_and_new_versions_cover_parts() {
 }
 
 #[apply(in_virtual_time)]
-async fn only_whole_chunks_are_fetched_until_the_upgrade_is_finalised() {
+async fn until_the_upgrade_is_finalised_a_miss_fetches_its_own_bytes_or_a_whole_chunk() {
     let scene = Scene::without_prefetching(3).await;
-    for (has_parts, offset, unit) in [(false, 0, MIB), (true, 9 * MIB, BLOCK)] {
+    for (has_parts, offset, expected) in [(false, 0, [10, 10, MIB, 0]), (true, 9 * MIB, [BLOCK, 0, 0, 0])] {
         scene.cluster.has_parts.store(has_parts, Relaxed);
-        for node in 1..=3 {
-            scene.read(node, offset + 5, 10).await;
+        for fetched in expected {
+            scene.read(1, offset + 5, 10).await;
+            assert_eq!(scene.take_fetched().await, fetched);
         }
-        assert_eq!(scene.take_fetched().await, unit);
     }
+}
+
+#[apply(in_virtual_time)]
+async fn expired_part_does_not_hide_a_newer_one() {
+    let ttl = Some(Duration::from_secs(60));
+    let scene = Scene::start(1, CachedOptions { ttl, readahead: 0, ..options(Consistency::CloseToOpen) }).await;
+    scene.read(1, MIB, 7 * BLOCK).await;
+    tokio::time::sleep(Duration::from_secs(100)).await;
+    scene.take_fetched().await;
+    for fetched in [BLOCK, 0] {
+        scene.read(1, MIB + 3 * BLOCK, 10).await;
+        assert_eq!(scene.take_fetched().await, fetched);
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn reader_is_read_ahead_whatever_others_have_read_of_its_file() {
+    let scene = Scene::start(1, options(Consistency::CloseToOpen)).await;
+    scene.cluster.upstream.delay_us.store(1_000, Relaxed);
+    for chunk in (0..20).chain(0..9).chain(25..36) {
+        scene.read(1, chunk * MIB, MIB).await;
+    }
+    scene.take_fetched().await;
+    assert!(scene.cached_bytes().await >= 35 * MIB);
 }

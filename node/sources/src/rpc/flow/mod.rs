@@ -6,6 +6,7 @@
 //! * Once the source is busy, read-ahead also waits for the READs that precede it in its file. A sequential reader needs
 //!   it no sooner, so no client has to raise its priority, which a peer's client could not.
 //! * The source may delay one file, as during a recall. One file whose READ is late does not count against the others.
+//!   Nor does one of several exports, if two of its files are late.
 
 mod estimate;
 #[cfg(test)]
@@ -40,6 +41,8 @@ const PREDECESSOR_WAIT: Duration = Duration::from_secs(2);
 pub(crate) struct Transfer {
     /// `None` for data that is piggybacked on a lookup.
     pub(crate) file: Option<ObjectId>,
+    /// `None` for the only export of its connection.
+    pub(crate) export: Option<u64>,
     pub(crate) offset: u64,
     pub(crate) bytes: u64,
     pub(crate) purpose: Purpose,
@@ -55,9 +58,17 @@ struct Waiter {
 
 #[derive(Debug, Default)]
 struct FileReads {
+    export: Option<u64>,
     in_flight: u64,
     /// The offset and the ticket of each READ that waits or is in flight.
     reads: BTreeSet<(u64, u64)>,
+}
+
+/// What has a late READ, and no reply since.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Delayed {
+    File(ObjectId),
+    Export(u64),
 }
 
 #[derive(Debug, Default)]
@@ -72,13 +83,36 @@ struct State {
     /// The bytes that wait only for room in the window, counted up to one window.
     queued: u64,
     next_ticket: u64,
-    /// A file with a late READ, and no reply since. Only one is exempt, because all are late when the source is slow.
-    delayed: Option<ObjectId>,
+    /// It has a window of its own. Only one is exempt, because all are late when the source is slow.
+    delayed: Option<Delayed>,
 }
 
 impl State {
-    fn in_flight_of(&self, file: Option<ObjectId>) -> u64 {
-        file.and_then(|_| self.files.get(&file)).map_or(0, |reads| reads.in_flight)
+    fn is_delayed(&self, transfer: &Transfer) -> bool {
+        self.delayed.is_some_and(|delayed| match delayed {
+            Delayed::File(file) => transfer.file == Some(file),
+            Delayed::Export(export) => transfer.export == Some(export),
+        })
+    }
+
+    fn in_flight_of(&self, scope: Option<Delayed>) -> u64 {
+        match scope {
+            None => 0,
+            Some(Delayed::File(file)) => self.files.get(&Some(file)).map_or(0, |reads| reads.in_flight),
+            Some(Delayed::Export(export)) => {
+                self.files.values().filter(|reads| reads.export == Some(export)).map(|reads| reads.in_flight).sum()
+            }
+        }
+    }
+
+    /// Exempts the file or the export of a late READ, if that frees more of the window.
+    fn on_late(&mut self, transfer: &Transfer) {
+        let is_second_file = matches!(self.delayed, Some(Delayed::File(file)) if Some(file) != transfer.file);
+        let export = transfer.export.filter(|_| is_second_file).map(Delayed::Export);
+        let scope = export.or(transfer.file.map(Delayed::File));
+        if self.in_flight_of(scope) > self.in_flight_of(self.delayed) {
+            self.delayed = scope;
+        }
     }
 
     /// The bytes in flight that count against the window.
@@ -93,7 +127,11 @@ impl State {
 
     fn arrive(&mut self, transfer: &Transfer) -> u64 {
         self.next_ticket += 1;
-        self.files.entry(transfer.file).or_default().reads.insert((transfer.offset, self.next_ticket));
+        let file = self
+            .files
+            .entry(transfer.file)
+            .or_insert_with(|| FileReads { export: transfer.export, ..FileReads::default() });
+        file.reads.insert((transfer.offset, self.next_ticket));
         self.next_ticket
     }
 
@@ -116,7 +154,7 @@ impl State {
         let (mut counted, mut queued, mut admitted) = (self.counted(), 0, Vec::new());
         let mut of_delayed = self.in_flight_of(self.delayed);
         for (ticket, Waiter { transfer, yields, .. }) in &self.waiting {
-            if transfer.file == self.delayed {
+            if self.is_delayed(transfer) {
                 admitted.extend((of_delayed < window).then_some(*ticket));
                 of_delayed += transfer.bytes;
             } else if *yields && counted + queued + transfer.bytes > busy_with && self.has_predecessor(transfer) {
@@ -173,7 +211,7 @@ impl Flow {
         let (yields, (admitted, mut is_admitted)) = (transfer.purpose == Purpose::Ahead, oneshot::channel());
         let ticket = self.update(|state| {
             let is_backlogged = state.is_saturated() && state.queued >= state.estimate.window();
-            if yields && (is_backlogged || state.delayed == transfer.file) {
+            if yields && (is_backlogged || state.is_delayed(&transfer)) {
                 return Err(SourceError::Unavailable);
             }
             let ticket = state.arrive(&transfer);
@@ -192,7 +230,7 @@ impl Flow {
 
     /// Admits data that is piggybacked on a lookup, unless the source is congested. The lookup itself never waits.
     pub(crate) fn try_piggyback(&self, bytes: u64, purpose: Purpose) -> Option<Share<'_>> {
-        let (mut state, transfer) = (self.0.lock(), Transfer { file: None, offset: 0, bytes, purpose });
+        let (mut state, transfer) = (self.0.lock(), Transfer { file: None, export: None, offset: 0, bytes, purpose });
         let is_free = state.queued == 0 && state.counted() < state.estimate.window();
         (bytes <= SMALL_READ || is_free || state.estimate.is_growing() == Some(true)).then(|| {
             let ticket = state.arrive(&transfer);
@@ -235,10 +273,10 @@ impl Share<'_> {
         mut request: Pin<&mut impl Future<Output = Result<T, SourceError>>>,
         delivered: impl FnOnce(&T) -> u64,
     ) -> Result<T, SourceError> {
-        let (flow, file) = (self.flow, self.transfer.file);
+        let (flow, transfer) = (self.flow, self.transfer);
         let (departure, (late_after, expiry)) = {
             let state = flow.0.lock();
-            let load = if state.delayed == file { state.in_flight } else { state.counted() };
+            let load = if state.is_delayed(&transfer) { state.in_flight } else { state.counted() };
             (state.estimate.depart(load, Instant::now()), state.estimate.deadlines())
         };
         let mut share = Some(self);
@@ -251,15 +289,11 @@ impl Share<'_> {
             if let Ok(reply) = timeout(late_after.min(left), &mut request).await {
                 break reply;
             }
-            flow.update(|state| {
-                if state.in_flight_of(file) > state.in_flight_of(state.delayed) {
-                    state.delayed = file;
-                }
-            });
+            flow.update(|state| state.on_late(&transfer));
         };
         if let Some(bytes) = reply.as_ref().ok().map(delivered).filter(|bytes| *bytes > SMALL_READ) {
             let mut state = flow.0.lock();
-            state.delayed.take_if(|delayed| Some(*delayed) == file);
+            state.delayed = state.delayed.filter(|_| !state.is_delayed(&transfer));
             state.estimate.on_read(bytes, departure, Instant::now());
         }
         reply
@@ -277,7 +311,10 @@ impl Drop for Share<'_> {
             file.reads.remove(&(transfer.offset, *ticket));
             if file.reads.is_empty() {
                 state.files.remove(&transfer.file);
-                state.delayed.take_if(|delayed| Some(*delayed) == transfer.file);
+                state.delayed = state.delayed.filter(|delayed| match delayed {
+                    Delayed::File(file) => transfer.file != Some(*file),
+                    Delayed::Export(export) => state.files.values().any(|reads| reads.export == Some(*export)),
+                });
             }
         });
     }

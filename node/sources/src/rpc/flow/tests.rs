@@ -17,7 +17,7 @@ const IN_RAM: u8 = u8::MAX;
 
 fn transfer(file: u8, offset: u64, bytes: u64, purpose: Purpose) -> Transfer {
     let file = Some(ObjectId { fsid: SourceFsid(0), handle: SourceHandle::new(&[file]).unwrap() });
-    Transfer { file, offset, bytes, purpose }
+    Transfer { file, export: None, offset, bytes, purpose }
 }
 
 /// Runs a READ that takes as long as `reply`. Returns how long it has queued, unless it was refused.
@@ -268,4 +268,20 @@ async fn only_read_ahead_behind_another_read_waits_and_not_for_ever() {
             }
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn export_that_hangs_does_not_hold_the_window_of_its_sibling() {
+    let flow = std::sync::Arc::new(Flow::default());
+    let of = |export, file| Transfer { export: Some(export), ..transfer(file, 0, 1 << 20, Purpose::Client) };
+    for file in 1..100 {
+        let (flow, hung) = (flow.clone(), of(1, file));
+        tokio::spawn(async move { flow.read(hung, std::pin::pin!(std::future::pending()), |()| 0).await });
+    }
+    tokio::task::yield_now().await;
+    let began = tokio::time::Instant::now();
+    for _ in 0..100 {
+        flow.read(of(2, 200), std::pin::pin!(async { Ok(()) }), |()| 1 << 20).await.unwrap();
+    }
+    assert!(began.elapsed() <= 2 * estimate::TARGET_MIN, "{:?}", began.elapsed());
 }
