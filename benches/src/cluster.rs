@@ -103,10 +103,10 @@ fn measure(files: usize, rounds: usize, encrypt: bool) -> Result<()> {
 /// Reads a file at the second node. Returns the rate and all nodes' CPU time per byte, the fraction of the file that
 /// came from peers, and the bytes read from the source.
 fn read_once(nodes: &[Server], source: &Server, plan: &Plan) -> Result<((f64, f64), f64, f64)> {
-    let (peer, from_source, cpu) = (from_peers(&nodes[1])?, read_bytes(source)?, cpu(nodes)?);
+    let (peer, from_source, cpu) = (from_peers(nodes)?, read_bytes(source)?, cpu(nodes)?);
     let totals = load::once(plan)?;
     let sample = (totals.bytes as f64 / totals.elapsed.as_secs_f64(), cpu_since(nodes, cpu)? / totals.bytes as f64);
-    Ok((sample, (from_peers(&nodes[1])? - peer) / FILE_BYTES as f64, read_bytes(source)? - from_source))
+    Ok((sample, (from_peers(nodes)? - peer) / FILE_BYTES as f64, read_bytes(source)? - from_source))
 }
 
 fn cpu(nodes: &[Server]) -> Result<f64> {
@@ -121,8 +121,8 @@ fn metrics(server: &Server) -> Result<ServerMetrics> {
     ServerMetrics::read(server.admin.context("a Forebay node has an admin port")?)
 }
 
-fn from_peers(node: &Server) -> Result<f64> {
-    Ok(metrics(node)?.sum("forebay_read_bytes_total", "tier=\"peer\""))
+fn from_peers(nodes: &[Server]) -> Result<f64> {
+    nodes.iter().map(|node| Ok(metrics(node)?.sum("forebay_read_bytes_total", "tier=\"peer\""))).sum()
 }
 
 fn read_bytes(source: &Server) -> Result<f64> {

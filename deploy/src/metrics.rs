@@ -6,9 +6,9 @@ pub struct MetricSample {
     pub connections: f64,
     /// Bytes sent over the network since the start.
     pub sent_bytes: f64,
-    /// Chunk cache hits since the start.
+    /// Bytes that were served from the cache since the start.
     pub hits: f64,
-    /// Chunk cache misses since the start.
+    /// Bytes that the source has sent for clients since the start.
     pub misses: f64,
     /// Rate of change of the lowest source budget balance, in bytes per second. `None` if there is no budget.
     pub budget_slope: Option<f64>,

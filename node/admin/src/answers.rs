@@ -1,6 +1,7 @@
 //! Answers the [queries](super::query) of the contacted node.
 
 use async_trait::async_trait;
+use forebay_server::internal::calls;
 use serde_json::{Value, to_value};
 
 use super::{
@@ -32,6 +33,14 @@ impl Responder for Answers {
                 let started = queries.jobs.start(verb, task, pass);
                 to_value(started.map(|lines| self.remote_jobs.add(lines)).map_err(|refusal| refusal.1))
             }
+            Query::PollTrace { id, filter } => to_value(calls(&admin.server).poll(id, filter)),
+            Query::EndTrace { id } => {
+                calls(&admin.server).end(Some(id));
+                Ok(Value::Null)
+            }
+            Query::Presence { files } => to_value(super::file_rows::of_node(admin, &files)),
+            Query::Waiters { file } => to_value(clients::waiters(admin, file.as_deref())),
+            Query::Savings => to_value(queries.savings()),
             Query::PollJob { id } => to_value(self.remote_jobs.poll(id).await),
             Query::Refresh { exports, is_last } => {
                 super::refresh::on_this_node(admin, &exports, is_last).await;

@@ -17,6 +17,7 @@ use axum::{
 };
 use forebay_cache::{
     CachedSource,
+    internal::{CheckedFile, Verification, inspect},
     manage::{
         FileRow, PathError, SelectedTarget, Target,
         progress::{self, Failure, Totals},
@@ -31,6 +32,7 @@ use forebay_proto::{
     xdr::{List, Opaque},
 };
 use forebay_server::files::{Caller, Export};
+use forebay_telemetry::internal::decode_path;
 use forebay_vfs::{Credentials, FileKind};
 use futures_util::StreamExt as _;
 use globset::{GlobBuilder, GlobMatcher};
@@ -46,6 +48,8 @@ pub const HEADER: &str = "x-forebay";
 pub const PATHS_MAX: usize = 1024;
 /// Paths of a request that the log names.
 pub(super) const PATHS_LOGGED: usize = 4;
+/// Exports that a refusal names.
+const EXPORTS_NAMED: usize = 20;
 /// Maximum concurrent jobs. Each may be fetching a whole tree.
 const JOBS_MAX: usize = 4;
 /// The message of a node that has no room for another job begins with this.
@@ -124,6 +128,9 @@ pub struct Task {
     pub uid: Option<u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gid: Option<u32>,
+    /// `check`: compare this percentage of the cached chunks with the source.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verify: Option<u8>,
 }
 
 impl Task {
@@ -161,6 +168,9 @@ impl Task {
         }
         if self.metadata_only && (verb != Verb::Warm || self.request.pin) {
             return Err(refuse("metadata_only applies only to warm without pin".into()));
+        }
+        if self.verify.is_some_and(|percent| verb != Verb::Check || !(1..=100).contains(&percent)) {
+            return Err(refuse("verify applies only to check, and is a percentage from 1 to 100".into()));
         }
         if !self.exclude.is_empty() && matches!(verb, Verb::Evict | Verb::Unpin) {
             return Err(refuse("exclude applies only to warm, pin and check".into()));
@@ -220,6 +230,14 @@ pub struct Report {
 /// The HTTP status and message of a rejected request.
 pub(super) struct Refusal(pub(super) StatusCode, pub(super) String);
 
+impl Refusal {
+    /// As the failure of one path among others.
+    pub(super) fn of(self, path: &str) -> Failure {
+        let reason = self.1.strip_prefix(path).map_or(&self.1[..], |rest| rest.trim_start_matches([':', ' ']));
+        Failure { path: path.into(), reason: reason.into() }
+    }
+}
+
 impl IntoResponse for Refusal {
     fn into_response(self) -> Response {
         let mut response = (self.0, self.1 + "\n").into_response();
@@ -249,12 +267,16 @@ struct ResolvedPath {
 
 /// Streams a job's lines as JSON.
 pub(super) fn respond<T: Serialize + Send + 'static>(task: &Task, lines: mpsc::Receiver<T>) -> Response {
-    let subject = Subject(task.request.paths.iter().take(PATHS_LOGGED).cloned().collect::<Vec<_>>().join(" "));
+    stream_lines(task.request.paths.iter().take(PATHS_LOGGED).cloned().collect::<Vec<_>>().join(" "), lines)
+}
+
+/// Streams lines as JSON. `subject` is for the log.
+pub(super) fn stream_lines<T: Serialize + Send + 'static>(subject: String, lines: mpsc::Receiver<T>) -> Response {
     let body = Body::from_stream(futures_util::stream::unfold(lines, |mut lines| async move {
         let line = lines.recv().await?;
         Some((serde_json::to_vec(&line).map(|line| Bytes::from([&line[..], b"\n"].concat())), lines))
     }));
-    ([(header::CONTENT_TYPE, "application/x-ndjson")], Extension(subject), body).into_response()
+    ([(header::CONTENT_TYPE, "application/x-ndjson")], Extension(Subject(subject)), body).into_response()
 }
 
 impl JobContext {
@@ -292,6 +314,17 @@ impl JobContext {
 
     /// Starts a job, which runs until it completes or the receiver is dropped.
     pub(super) fn start(&self, verb: Verb, task: Task, pass: Pass) -> Result<mpsc::Receiver<Line>, Refusal> {
+        self.start_with(verb, task, pass, None)
+    }
+
+    /// As [`JobContext::start`]. The files of a check go to `files`, in place of their lines.
+    pub(super) fn start_with(
+        &self,
+        verb: Verb,
+        task: Task,
+        pass: Pass,
+        files: Option<mpsc::Sender<CheckedFile>>,
+    ) -> Result<mpsc::Receiver<Line>, Refusal> {
         let ((pattern, exclusions), paths) = (task.selection(verb)?, self.resolve(verb, &task)?);
         let busy = || format!("{BUSY}: {JOBS_MAX} cache commands are already running");
         let permit =
@@ -302,7 +335,8 @@ impl JobContext {
         (selection.exclusions, selection.own_stripes_only, selection.is_listed) =
             (exclusions, pass.own_stripes_only, pass.is_listed);
         selection.shared_limits = Some(WarmLimits::new(options.parallel));
-        let job = Job { verb, task, paths, pattern, selection, options, lines };
+        let verification = task.verify.map(|percent| Verification { percent, node: self.admin.server.home().node.0 });
+        let job = Job { verb, task, paths, pattern, selection, options, verification, lines, files };
         tokio::spawn(run(job, self.stop.clone(), permit));
         Ok(reader)
     }
@@ -334,7 +368,8 @@ fn resolve(exports: &[Arc<Export>], path: &str, user: (u32, u32)) -> Result<Reso
     };
     let found = exports.iter().filter_map(|export| Some((export, relative_to(export)?)));
     let Some((export, relative)) = found.max_by_key(|(export, _)| export.name.len()) else {
-        let names: Vec<&str> = exports.iter().map(|export| export.name.as_str()).collect();
+        let mut names: Vec<&str> = exports.iter().take(EXPORTS_NAMED).map(|export| export.name.as_str()).collect();
+        names.extend((exports.len() > EXPORTS_NAMED).then_some("…"));
         let reason = format!("{path} is not in any export; exports: {}", names.join(" "));
         return Err(Refusal(StatusCode::NOT_FOUND, reason));
     };
@@ -360,7 +395,9 @@ struct Job {
     paths: Vec<ResolvedPath>,
     pattern: Option<GlobMatcher>,
     options: WarmOptions,
+    verification: Option<Verification>,
     lines: mpsc::Sender<Line>,
+    files: Option<mpsc::Sender<CheckedFile>>,
 }
 
 /// Runs a job until it completes, the client disconnects, or the node stops.
@@ -453,14 +490,14 @@ async fn process_paths(job: &Job, tracker: &Arc<progress::Progress>) {
 }
 
 async fn target(job: &Job, path: &ResolvedPath, began: Instant) -> Result<Target, PathError> {
-    let (top, ancestors) = path.source.resolve_path_since(&path.user, path.relative.as_bytes(), began).await?;
+    let (top, ancestors) = path.source.resolve_path_since(&path.user, &decode_path(&path.relative), began).await?;
     let name = path.relative.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
     Ok(Target {
         source: path.source.clone(),
         user: path.user.clone(),
         top,
         above: ancestors,
-        name: Bytes::copy_from_slice(name.as_bytes()),
+        name: decode_path(name).into(),
         label: path.label.clone(),
         pattern: job.pattern.clone(),
     })
@@ -474,11 +511,11 @@ async fn process_target(job: &Job, target: &SelectedTarget<'_>, tracker: &progre
         Verb::Pin => target.pin(true, tracker).await,
         Verb::Unpin => target.pin(false, tracker).await,
         Verb::Evict => target.evict(tracker).await,
-        Verb::Check if job.task.request.files => {
-            let (rows, mut files) = mpsc::channel(BUFFERED_LINES);
+        Verb::Check if job.task.request.files && job.files.is_none() => {
+            let (rows, mut files) = mpsc::channel::<CheckedFile>(BUFFERED_LINES);
             let forward = async {
-                while let Some(row) = files.recv().await {
-                    if job.lines.send(Line::File(row)).await.is_err() {
+                while let Some(file) = files.recv().await {
+                    if job.lines.send(Line::File(file.row)).await.is_err() {
                         return;
                     }
                 }
@@ -486,11 +523,11 @@ async fn process_target(job: &Job, target: &SelectedTarget<'_>, tracker: &progre
             let check = async {
                 // Move the sender in: dropping it after the check ends the forwarding loop.
                 let rows = rows;
-                target.check(tracker, Some(&rows)).await;
+                inspect(target, tracker, job.verification, Some(&rows)).await;
             };
             tokio::join!(check, forward);
         }
-        Verb::Check => target.check(tracker, None).await,
+        Verb::Check => inspect(target, tracker, job.verification, job.files.as_ref()).await,
     }
 }
 

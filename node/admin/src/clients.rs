@@ -82,6 +82,9 @@ pub struct StateRow {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct StateList {
     pub state: Vec<StateRow>,
+    /// The requests for locks that are blocked.
+    #[serde(default)]
+    pub waiters: Vec<StateRow>,
     /// A node has more than [`STATE_MAX`] rows.
     pub is_truncated: bool,
     pub unresponsive: Vec<NodeError>,
@@ -103,15 +106,28 @@ pub(super) fn of_node(admin: &Admin, limit: Option<usize>) -> NodeClients {
 }
 
 pub(super) fn state(admin: &Admin, file: Option<&str>, with_opens: bool) -> Vec<StateRow> {
+    let reports = admin.server.state_reports(file.map(parse_key), with_opens, STATE_MAX);
+    state_rows(admin, reports.into_iter().map(|report| (None, report)))
+}
+
+pub(super) fn waiters(admin: &Admin, file: Option<&str>) -> Vec<StateRow> {
+    let reports = forebay_server::internal::lock_waiters(&admin.server, file.map(parse_key));
+    state_rows(admin, reports.into_iter().take(STATE_MAX).map(|(address, report)| (Some(address), report)))
+}
+
+fn parse_key(hex: &str) -> FileKey {
+    FileKey::of_digest(u128::from_str_radix(hex, 16).unwrap_or_default())
+}
+
+fn state_rows(admin: &Admin, reports: impl Iterator<Item = (Option<IpAddr>, StateReport)>) -> Vec<StateRow> {
     let (server, node) = (&admin.server, admin.server.home().node.0);
-    let file = file.map(|hex| FileKey::of_digest(u128::from_str_radix(hex, 16).unwrap_or_default()));
     let clients: HashMap<_, _> =
         server.client_reports().into_iter().chain(server.host_reports()).map(|client| (client.id, client)).collect();
-    let row = |state: StateReport| {
+    let row = |(caller, state): (Option<IpAddr>, StateReport)| {
         let (name, address) = clients.get(&state.client).map(|it| (it.name.clone(), it.address)).unwrap_or_default();
-        StateRow { node, name, address, state }
+        StateRow { node, name, address: address.or(caller), state }
     };
-    server.state_reports(file, with_opens, STATE_MAX).into_iter().map(row).collect()
+    reports.map(row).collect()
 }
 
 /// `limit` selects the busiest clients, without their NFSv4 state.
@@ -175,14 +191,24 @@ pub(super) async fn handle_locks(
             Some(format!("{:x}", file_key(&queries.admin, path).await?))
         }
     };
+    let waiting = Query::Waiters { file: file.clone() };
     let query = Query::State { with_opens: filter.all || file.is_some(), file };
-    let (nodes, unresponsive) = partition::<Vec<StateRow>>(queries.ask_all(&query, Query::TIMEOUT).await);
+    let (held, waiters) = tokio::join!(
+        queries.ask_all(&query, Query::TIMEOUT),
+        queries.ask_all::<Vec<StateRow>>(&waiting, Query::TIMEOUT)
+    );
+    let (nodes, unresponsive) = partition::<Vec<StateRow>>(held);
     let is_truncated = nodes.iter().any(|(_, rows)| rows.len() >= STATE_MAX);
     let mut state: Vec<_> = nodes.into_iter().flat_map(|(_, rows)| rows).collect();
     state.sort_by_cached_key(|StateRow { state, .. }| {
         (state.export.clone(), state.file.clone(), state.kind, state.range)
     });
-    Ok(Json(StateList { state, is_truncated, unresponsive }))
+    Ok(Json(StateList {
+        state,
+        waiters: waiters.into_values().flatten().flatten().collect(),
+        is_truncated,
+        unresponsive,
+    }))
 }
 
 async fn file_key(admin: &Admin, path: &str) -> Result<u128, Refusal> {

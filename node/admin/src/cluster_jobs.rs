@@ -10,6 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use forebay_cache::internal::CheckedFile;
 use forebay_cache::manage::{
     progress::{FAILURES_MAX, Failure, Totals},
     warm::PARALLEL,
@@ -24,6 +25,7 @@ use tokio::{sync::mpsc, time::sleep};
 use super::{
     Admin,
     cache::{BUSY, Line, PROGRESS_INTERVAL, Pass, Refusal, Report, Request, Task, Verb},
+    file_rows::{self, ClusterFile},
     nodes::Identity,
     query::{Queries, Query},
     remote_jobs::POLL_TIMEOUT,
@@ -40,6 +42,7 @@ type Lines = mpsc::Receiver<Line>;
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum ClusterLine {
+    File(ClusterFile),
     /// As without `scope=cluster`.
     Own(Line),
     Extra(ExtraLine),
@@ -69,6 +72,8 @@ pub enum ExtraLine {
     Warning {
         text: String,
     },
+    /// With `each=true`: a path that is left out, and that the report does not count.
+    Refused(Failure),
 }
 
 /// A number that changes whenever a stripe may have moved, or a node may have lost its cache.
@@ -97,15 +102,17 @@ pub(super) fn start(
     let pass = Pass { own_stripes_only: true, is_listed: lists_first };
     let (output, receiver) = mpsc::channel(256);
     let job = ClusterJob { queries, verb, task, pass, estimates, output: output.clone(), progress: Mutex::default() };
+    let (files, mut checked) = mpsc::channel(file_rows::BATCH);
+    let files = (verb == Verb::Check && job.task.request.files).then_some(files);
     let own = match lists_first {
         true => Some(job.queries.jobs.start(Verb::Warm, job.task.listing(), Pass::default())?),
         // The list of pins has already changed, so these wait for a busy node.
         false if matches!(verb, Verb::Unpin | Verb::Evict) => None,
-        false => Some(job.queries.jobs.start(verb, job.task.clone(), pass)?),
+        false => Some(job.queries.jobs.start_with(verb, job.task.clone(), pass, files)?),
     };
     tokio::spawn(async move {
         tokio::select! {
-            report = job.run(own) => job.send(ClusterLine::Own(Line::Report(report))).await,
+            report = job.run(own, &mut checked) => job.send(ClusterLine::Own(Line::Report(report))).await,
             never = job.show_progress() => never,
             () = output.closed() => {}
         }
@@ -147,7 +154,7 @@ impl ClusterJob {
         matches!(self.verb, Verb::Warm | Verb::Pin | Verb::Unpin)
     }
 
-    async fn run(&self, mut own: Option<Lines>) -> Report {
+    async fn run(&self, mut own: Option<Lines>, checked: &mut mpsc::Receiver<CheckedFile>) -> Report {
         let (started, me) = (Instant::now(), self.queries.me());
         if self.verb == Verb::Unpin {
             self.warn_of_lost_nodes().await;
@@ -166,7 +173,7 @@ impl ClusterJob {
             }
         }
         let mut placed = placement(&self.queries.admin);
-        let mut outcomes = self.run_everywhere(own).await;
+        let (mut outcomes, ()) = tokio::join!(self.run_everywhere(own), self.send_files(checked));
         // During the first pass, clients may refill a node from a file owner that has not been evicted yet.
         if self.verb == Verb::Evict && outcomes.len() > 1 {
             let second = self.run_everywhere(None).await.into_iter();
@@ -187,6 +194,20 @@ impl ClusterJob {
         report.totals.fetched_bytes += moved;
         report.rate = report.totals.fetched_bytes as f64 / report.seconds.max(0.001);
         report
+    }
+
+    async fn send_files(&self, checked: &mut mpsc::Receiver<CheckedFile>) {
+        let (mut files, mut silent) = (Vec::new(), std::collections::HashSet::new());
+        while checked.recv_many(&mut files, file_rows::BATCH).await > 0 {
+            let (rows, errors) = file_rows::rows(&self.queries, std::mem::take(&mut files)).await;
+            for error in errors.into_iter().filter(|error| silent.insert(error.node)) {
+                let text = format!("the rows may lack what node {} has cached: {}", error.node, error.error);
+                self.send(ClusterLine::Extra(ExtraLine::Warning { text })).await;
+            }
+            for row in rows {
+                self.send(ClusterLine::File(row)).await;
+            }
+        }
     }
 
     async fn warn_of_lost_nodes(&self) {
@@ -269,10 +290,10 @@ impl ClusterJob {
                 continue;
             };
             sum.evicted_chunks += report.evicted_chunks;
-            let Totals { removed_chunks, removed_bytes, .. } = report.totals;
+            let Totals { removed_chunks, removed_bytes, fetched_bytes, .. } = report.totals;
             sum.totals = sum.totals.plus(&match self.is_summed() {
                 true => Totals { directories: 0, others: 0, ..report.totals },
-                false => Totals { removed_chunks, removed_bytes, ..Totals::default() },
+                false => Totals { removed_chunks, removed_bytes, fetched_bytes, ..Totals::default() },
             });
         }
         let mut report = Report { seconds: started.elapsed().as_secs_f64(), ..sum.unwrap_or_default() };
@@ -317,7 +338,7 @@ impl ClusterJob {
     async fn add(&self, node: u64, outcome: &mut Outcome, line: Line) {
         match line {
             Line::Progress { totals, current } => drop(self.progress.lock().insert(node, (totals, current))),
-            Line::File(_) => self.send(ClusterLine::Own(line)).await,
+            Line::File(_) => {}
             Line::Path { path, totals } => outcome.paths.push((path, totals)),
             Line::Report(report) => {
                 self.progress.lock().entry(node).or_default().0 = report.totals;

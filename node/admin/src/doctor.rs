@@ -55,7 +55,7 @@ pub struct Activity {
     pub source_read_bytes: f64,
     /// Bytes sent to clients.
     pub sent_bytes: f64,
-    /// Fraction of chunk lookups that hit RAM or NVMe; `None` if there were none.
+    /// The share of the bytes served that the source has not sent; `None` if there were none.
     pub hit_ratio: Option<f64>,
     /// Cores the process used.
     pub cores_used: f64,
@@ -119,7 +119,7 @@ fn interval(query: &HashMap<String, String>) -> Result<Duration, (StatusCode, St
 
 /// Compares two samples of this node.
 pub async fn examine(state: &Admin, interval: Duration) -> Diagnosis {
-    let (before, waits_before) = (Sample::of(state), Waits::of(&state.network));
+    let (before, waits_before, served) = (Sample::of(state), Waits::of(&state.network), state.network.served());
     tokio::time::sleep(interval).await;
     let after = Sample::of(state);
     let (mut findings, activity) = (diagnose(&before, &after), diagnose::activity(&before, &after));
@@ -127,7 +127,8 @@ pub async fn examine(state: &Admin, interval: Duration) -> Diagnosis {
     // The health model names the causes of these two.
     findings.retain(|finding| !matches!(finding.what.as_str(), "source-down" | "nvme-degraded"));
     findings.splice(0..0, super::problems::of_node(state).await);
-    Diagnosis { findings, figures: activity }
+    let hit_ratio = state.network.served().zip(served).map(|(now, before)| now.saturating_sub(before)).hit_ratio();
+    Diagnosis { findings, figures: Activity { hit_ratio, ..activity } }
 }
 
 /// Logs a warning at startup for each certificate problem.

@@ -22,6 +22,7 @@ pub mod doctor;
 pub mod exports;
 mod exposition;
 pub mod fanout;
+pub mod file_rows;
 mod finding;
 pub mod jobs;
 pub mod live;
@@ -35,9 +36,11 @@ pub mod query;
 pub mod recover;
 pub mod refresh;
 mod remote_jobs;
+pub mod savings;
 pub mod sizing;
 pub mod starting;
 mod token;
+pub mod trace;
 pub mod upgrade;
 mod waits;
 
@@ -161,6 +164,8 @@ pub async fn serve(listener: TcpListener, state: Admin, routes: Router, stop: Ca
         .route("/v1/locks", get(clients::handle_locks))
         .route("/v1/nodes", get(nodes::handle_list))
         .route("/v1/nodes/rm", post(nodes::handle_remove))
+        .route("/v1/savings", get(live::handle_savings))
+        .route("/v1/trace", post(trace::handle))
         .with_state(queries.clone());
     peer_handler::register(&live);
     let router = Router::new()

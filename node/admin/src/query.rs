@@ -22,6 +22,7 @@ use super::{
     Admin,
     cache::{JobContext, Pass, Task, Verb},
     fanout::{self, Responses},
+    savings::{Day, Savings},
 };
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -61,6 +62,23 @@ pub(super) enum Query {
     PollJob {
         id: u64,
     },
+    /// The next records of a trace, which begins at its first poll.
+    PollTrace {
+        id: u64,
+        filter: forebay_server::internal::CallFilter,
+    },
+    EndTrace {
+        id: u64,
+    },
+    /// What the node has cached of the stripes that it owns.
+    Presence {
+        files: Vec<forebay_cache::internal::FileVersion>,
+    },
+    /// `file` is as for `State`.
+    Waiters {
+        file: Option<String>,
+    },
+    Savings,
     /// One pass of a refresh.
     Refresh {
         exports: std::collections::BTreeSet<String>,
@@ -95,6 +113,7 @@ pub(super) trait Responder: Send + Sync {
 pub(super) struct Queries {
     pub(super) admin: Admin,
     pub(super) jobs: JobContext,
+    day: parking_lot::Mutex<Day>,
     responder: Box<dyn Responder>,
 }
 
@@ -107,7 +126,7 @@ impl std::fmt::Debug for Queries {
 impl Queries {
     /// Answers peers for as long as the result exists.
     pub(super) fn start(admin: Admin, jobs: JobContext, responder: Box<dyn Responder>) -> Arc<Self> {
-        let queries = Arc::new(Self { admin, jobs, responder });
+        let queries = Arc::new(Self { admin, jobs, day: Default::default(), responder });
         if let Some(cluster) = &queries.admin.cluster {
             cluster.register_service(Arc::new(QueryHandler(Arc::downgrade(&queries))));
         }
@@ -116,6 +135,12 @@ impl Queries {
 
     pub(super) fn me(&self) -> u64 {
         self.admin.server.home().node.0
+    }
+
+    /// This node's savings. Must be called every few minutes.
+    pub(super) fn savings(&self) -> Savings {
+        let mut day = self.day.lock();
+        day.record(self.admin.server.now().0, Savings::of(&self.admin))
     }
 
     /// The other nodes that have not failed.

@@ -15,6 +15,7 @@ use axum::{
     http::{HeaderMap, StatusCode},
     routing::post,
 };
+use forebay_cache::manage::progress::Failure;
 use forebay_cluster::rpc::Rpc as _;
 use forebay_exports::source::Source;
 use forebay_server::{files::Export, ops::recalls};
@@ -35,6 +36,9 @@ const RECALL_WAIT: Duration = Duration::from_millis(500);
 pub struct Request {
     /// `/export/path/inside`, as clients see it. A path need not exist.
     pub paths: Vec<String>,
+    /// A path that is in no cached export fails by itself.
+    #[serde(default)]
+    pub each: bool,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -45,6 +49,8 @@ pub struct Refreshed {
     pub nodes: BTreeSet<u64>,
     /// The nodes that have not, and so keep to their attribute timeouts.
     pub errors: Vec<NodeError>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failures: Vec<Failure>,
     pub seconds: f64,
 }
 
@@ -53,7 +59,18 @@ pub(super) fn routes(queries: Arc<Queries>) -> Router {
         let subject = Subject(request.paths.iter().take(PATHS_LOGGED).cloned().collect::<Vec<_>>().join(" "));
         let refreshed = async {
             queries.admin.access.authorize(&headers)?;
-            Ok::<_, Refusal>(Json(on_all_nodes(&queries, exports_of(&queries.admin, &request.paths)?).await))
+            let (mut paths, mut failures) = (request.paths, Vec::new());
+            if request.each && paths.len() <= PATHS_MAX {
+                paths.retain(|path| {
+                    let found = exports_of(&queries.admin, std::slice::from_ref(path));
+                    found.map_err(|refusal| failures.push(refusal.of(path))).is_ok()
+                });
+            }
+            let refreshed = match paths.is_empty() && !failures.is_empty() {
+                true => Refreshed::default(),
+                false => on_all_nodes(&queries, exports_of(&queries.admin, &paths)?).await,
+            };
+            Ok::<_, Refusal>(Json(Refreshed { failures, ..refreshed }))
         };
         (Extension(subject), refreshed.await)
     };

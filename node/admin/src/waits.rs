@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use forebay_cache::{Consistency, WaitCause};
-use forebay_exports::source::network::RemoteSources;
+use forebay_cache::{Consistency, LookupCache, WaitCause};
+use forebay_exports::source::network::{NetworkSource, RemoteSources};
 use forebay_server::slowest::WINDOW_MS;
 use serde::{Deserialize, Serialize};
 
@@ -54,17 +54,31 @@ pub(crate) struct WithWaits<T> {
     pub(crate) sizing: Option<Sizing>,
 }
 
+/// What removes a wait, other than what the export already has.
+fn remedy(cause: WaitCause, source: Option<&NetworkSource>) -> &'static str {
+    match (cause, source.map(|source| source.cached.policy())) {
+        (WaitCause::Open, Some(policy)) if policy.consistency == Consistency::Scratch => {
+            "ro for clients that only read, and forebay warm"
+        }
+        (WaitCause::MissingName, Some(policy)) if policy.lookupcache == LookupCache::All => "shorter search paths",
+        _ => cause.remedy(),
+    }
+}
+
+/// The description and the remedy of the cause with this label.
+pub(crate) fn explain(network: &RemoteSources, export: &str, label: &str) -> (String, String) {
+    let Some(cause) = forebay_cache::internal::wait_cause(label) else { return (label.into(), String::new()) };
+    let source = network.sources().into_iter().find(|source| source.export == export);
+    (cause.description().into(), remedy(cause, source.as_deref()).into())
+}
+
 impl Waits {
     /// This node's totals since each export was added.
     pub(crate) fn of(network: &RemoteSources) -> Self {
         let mut all = BTreeMap::new();
         for source in network.sources().iter() {
             let causes = source.cached.waits().into_iter().map(|(cause, time)| {
-                let remedy = match (cause, source.cached.policy().consistency) {
-                    (WaitCause::Open, Consistency::Scratch) => "ro for clients that only read, and forebay warm",
-                    _ => cause.remedy(),
-                };
-                let (description, remedy) = (cause.description().into(), remedy.into());
+                let (description, remedy) = (cause.description().into(), remedy(cause, Some(source)).into());
                 (cause.label().into(), Wait { seconds: time.as_secs_f64(), description, remedy })
             });
             let (totals, prefetching) = (source.cached.prefetch_totals(), source.cached.is_prefetching());

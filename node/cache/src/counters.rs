@@ -24,9 +24,9 @@ pub struct CachedCounters {
     pub ram_bytes: Count,
     pub nvme_bytes: Count,
     pub source_bytes: Count,
-    /// Bytes fetched from peers.
+    /// Bytes served from the cache to the clients of other nodes.
     pub peer_bytes: Count,
-    /// Bytes fetched for clients of other nodes, which count them too.
+    /// Always zero. Earlier releases counted data at both nodes that it passed.
     pub passed_bytes: Count,
     /// Requests to peers that were abandoned because they took too long.
     pub hedged: Count,
@@ -58,7 +58,6 @@ impl CachedCounters {
             nvme_bytes: read("nvme"),
             source_bytes: read("source"),
             peer_bytes: read("peer"),
-            // Already included in `source` and `peer`, so it is not exported.
             passed_bytes: Count::new(metrics::Counter::noop()),
             hedged: count("forebay_peer_hedged_total"),
             ahead_chunks: count("forebay_readahead_chunks_total"),

@@ -30,7 +30,6 @@ use self::{access::AccessEntries, request::ShortAge};
 pub(crate) use self::{
     access::{AccessOverflow, CoarseHorizon},
     names::Found,
-    prefetched::ChunkOrigin,
     removal::Retained,
 };
 pub(crate) use super::prefetch::marks::Needs;

@@ -1,7 +1,33 @@
 //! What the node needs of a cache beyond its released interface. Unstable: this module is not covered by the
 //! compatibility promise.
 
-use crate::{CachedSource, ClusterContext};
+use tokio::sync::mpsc;
+
+pub use crate::manage::inspection::{CheckedFile, FileVersion, Presence, Verification};
+use crate::{
+    CachedSource, ClusterContext, WaitCause,
+    manage::{SelectedTarget, progress::Progress},
+};
+
+/// The cause with this metric label.
+pub fn wait_cause(label: &str) -> Option<WaitCause> {
+    WaitCause::ALL.into_iter().find(|cause| cause.label() == label)
+}
+
+/// As [`SelectedTarget::check`], with more about each file, and after a verification if one is given.
+pub async fn inspect(
+    target: &SelectedTarget<'_>,
+    progress: &Progress,
+    verification: Option<Verification>,
+    files: Option<&mpsc::Sender<CheckedFile>>,
+) {
+    target.inspect(progress, verification, files.map(|files| (files, std::convert::identity))).await;
+}
+
+/// What this node has of the stripes that it owns, of a file in any export.
+pub fn own_presence(source: &CachedSource, file: &FileVersion) -> Presence {
+    source.own_presence(file)
+}
 
 /// Makes a node of a cluster fetch parts of chunks while `condition` holds, which it must only if all nodes know them.
 pub fn fetch_parts_while(cluster: &ClusterContext, condition: impl Fn() -> bool + Send + Sync + 'static) {

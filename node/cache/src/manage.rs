@@ -8,6 +8,7 @@
 //! * Dropping a future cancels the work. Only requests that are already in flight complete.
 //! * Files that are deleted during the walk are counted, but are not failures.
 
+pub(crate) mod inspection;
 pub mod progress;
 mod queue;
 pub mod selection;
@@ -24,16 +25,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use forebay_store::{
-    ChunkKey, PinLimit, Present, Tier,
-    internal::parts::{self, Blocks},
-};
+use forebay_store::{ChunkKey, PinLimit, Present, internal::parts};
 use forebay_vfs::{Credentials, FileAttributes, FileKind, SourceError};
 use globset::GlobMatcher;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use self::{
+    inspection::CheckedFile,
     progress::Progress,
     selection::{Selection, Stripes},
     walk::{RetryTimer, Step, TreeEntry, Walk},
@@ -257,30 +256,6 @@ impl CachedSource {
         }
     }
 
-    /// A file's bytes in RAM, and its bytes that are only on NVMe.
-    fn presence(&self, entry: &TreeEntry) -> (u64, u64) {
-        let Some((version_id, size)) = self.version_and_size(entry) else { return (0, 0) };
-        let mut bytes = (0, 0);
-        if size <= SMALL_FILE_MAX {
-            match self.data.cache.contains(&ChunkKey { file: entry.key, version: version_id, index: 0 }) {
-                Some(Tier::Ram) => bytes.0 = size,
-                Some(Tier::Nvme) => bytes.1 = size,
-                None => {}
-            }
-            return bytes;
-        }
-        // Parts may overlap each other and their chunk.
-        let mut counted = std::collections::HashMap::<u32, Blocks>::new();
-        for chunk in self.data.cache.file_presence(entry.key, version_id) {
-            let (index, run) = parts::locate(chunk.index);
-            let counted = counted.entry(index).or_default();
-            let counter = if chunk.tier == Tier::Ram { &mut bytes.0 } else { &mut bytes.1 };
-            *counter += (run - *counted).bytes(crate::data::chunk_length(size, index.into()));
-            *counted = *counted | run;
-        }
-        bytes
-    }
-
     /// Evicts an object's cache entry. An entry that is in use is cleared instead, so that no second one is created.
     fn evict_object(&self, key: u128) {
         if !self.attributes.table.remove_unused(key)
@@ -386,30 +361,7 @@ impl SelectedTarget<'_> {
     /// the policy is fetched again. With `own_stripes_only`, the totals still describe this node's whole cache, and
     /// `present_bytes` are the cached bytes of its own stripes.
     pub async fn check(&self, progress: &Progress, rows: Option<&mpsc::Sender<FileRow>>) {
-        let mut walk = self.walk();
-        while let Some(step) = walk.next().await {
-            for entry in self.files_of(step, progress, &Stripes(None)) {
-                let (ram_bytes, nvme_bytes) = self.source.presence(&entry);
-                let own_bytes =
-                    if self.stripes.are_all() { 0 } else { self.source.bytes_cached(&entry, &self.stripes) };
-                progress.update(|totals| {
-                    totals.present_bytes += own_bytes;
-                    totals.done_files += 1;
-                    totals.done_bytes += entry.attributes.size;
-                    totals.ram_bytes += ram_bytes;
-                    totals.nvme_bytes += nvme_bytes;
-                });
-                if let Some(rows) = rows {
-                    let path = self.display_path(&entry.path);
-                    let row = FileRow { path, size: entry.attributes.size, ram_bytes, nvme_bytes };
-                    if rows.send(row).await.is_err() {
-                        return;
-                    }
-                }
-            }
-            // A walk of a cached tree would otherwise never yield.
-            tokio::task::yield_now().await;
-        }
+        self.inspect(progress, None, rows.map(|rows| (rows, |file: CheckedFile| file.row))).await;
     }
 
     /// Evicts the files' data, dentries, attributes and directory pages, and unpins the files.

@@ -32,6 +32,8 @@ pub(crate) struct ChunkSpec {
     pub(crate) attributes: FileAttributes,
     /// No later version has the same attributes.
     pub(crate) is_stable: bool,
+    /// No client has asked for it.
+    pub(crate) is_warming: bool,
 }
 
 impl ChunkSpec {
@@ -68,6 +70,8 @@ pub(crate) enum OwnerFetch {
     Data {
         bytes: Bytes,
         is_repeated: bool,
+        /// The peer has counted the bytes as served.
+        is_counted: bool,
     },
     /// The stripe owner is unreachable or slow, or cannot provide the chunk.
     Unavailable,

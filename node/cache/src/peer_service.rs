@@ -94,7 +94,7 @@ impl CachedSource {
             return None;
         };
         let key = ChunkKey { file: self.attributes.key_of(&object), version: version_id, index };
-        let chunk = ChunkSpec { id: object, key, attributes: *attributes, is_stable };
+        let chunk = ChunkSpec { id: object, key, attributes: *attributes, is_stable, is_warming: false };
         let is_valid = index < parts::FIRST_PART || is_divisible(chunk.attributes.size) && chunk.length() > 0;
         is_valid.then(|| (for_client(&user), chunk))
     }
@@ -608,16 +608,10 @@ impl ChunkService {
         self.sources.read().values().filter_map(Weak::upgrade).find(has_name)
     }
 
-    /// Fills a chunk as the encoded request `fill_request` describes.
-    async fn fill(&self, key: ChunkKey, fill_request: Bytes, priority: Priority) -> Result<Option<Bytes>, FillError> {
-        const UNKNOWN: FillError = FillError::Failed(SourceError::Unavailable);
-        let Some(Message::Of { export, epoch, question: request }) = Message::decode(&fill_request) else {
-            return Err(UNKNOWN);
-        };
-        let source = self.source(&export).ok_or(UNKNOWN)?;
-        let (ctx, chunk) = source.parse_fill(*request).filter(|(_, chunk)| chunk.key == key).ok_or(UNKNOWN)?;
-        let purpose = if priority == Priority::ReadAhead { Purpose::Ahead } else { Purpose::Client };
-        source.fill_for(RequestContext { purpose, ..ctx }, epoch, chunk).await
+    /// The source, the ring epoch and the question of an encoded request for a fill.
+    fn decode_fill(&self, fill_request: &Bytes) -> Option<(Arc<CachedSource>, u64, FileRequest)> {
+        let Message::Of { export, epoch, question } = Message::decode(fill_request)? else { return None };
+        Some((self.source(&export)?, epoch, *question))
     }
 
     /// Provides a range of a chunk or part from the cache, or from `get` on a miss.
@@ -696,14 +690,27 @@ impl ChunkProvider for ChunkService {
         notify_filling: FillNotifier,
     ) -> BoxFuture<'_, Provided> {
         let Some(key) = key_of(&fetch) else { return std::future::ready(Provided::Refused(Failed)).boxed() };
-        self.provide((key, fetch.range), async move {
+        let request = self.decode_fill(&fill_request);
+        let source = request.as_ref().map(|(source, ..)| source.clone());
+        let provided = self.provide((key, fetch.range), async move {
             notify_filling();
-            match self.fill(key, fill_request, fetch.priority).await {
+            let Some((source, epoch, request)) = request else { return Provided::Refused(Failed) };
+            let Some((ctx, chunk)) = source.parse_fill(request).filter(|(_, chunk)| chunk.key == key) else {
+                return Provided::Refused(Failed);
+            };
+            let purpose = if fetch.priority == Priority::ReadAhead { Purpose::Ahead } else { Purpose::Client };
+            match source.fill_for(RequestContext { purpose, ..ctx }, epoch, chunk).await {
                 Ok(Some(bytes)) => part(&bytes, fetch.range),
                 // The peer falls back to the source with its user's credentials, and sees the current version.
                 Ok(None) | Err(FillError::Failed(_)) => Provided::Refused(Failed),
                 Err(FillError::WrongOwner) => Provided::Stale(RingEpoch(0)),
             }
-        })
+        });
+        let count = move |provided: &Provided| {
+            if let (Some(source), Provided::Data { bytes, .. }) = (source, provided) {
+                source.data.count_sent(crate::data::Origin::Peer, bytes.len() as u64);
+            }
+        };
+        provided.inspect(count).boxed()
     }
 }

@@ -15,8 +15,8 @@ pub struct Tiers<T> {
     pub source: T,
     /// A local directory, which is not cached.
     pub local: T,
-    /// Not a tier: the data that a node fetched for other nodes' readers, which count it under `peer`. It is zero in
-    /// sums over all nodes; see [`Tiers::settle`].
+    /// Not a tier: the data that a node of an earlier release has fetched for other nodes' readers, which count it
+    /// under `peer`. It is zero in sums over all nodes; see [`Tiers::settle`].
     pub passed: T,
 }
 

@@ -2,10 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use forebay_telemetry::metrics::Count;
+use forebay_telemetry::{internal::note_wait, metrics::Count};
+use forebay_vfs::internal::ServerWait;
 use metrics::counter;
 
-/// Why a client's read-only operation waited for the source, or for the node that owns the file.
+/// Why a client's operation waited for the source, for the node that owns the file, or for a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum WaitCause {
@@ -21,11 +22,34 @@ pub enum WaitCause {
     Metadata,
     /// File data was not cached.
     Data,
+    /// Unstable. A mutation or a COMMIT.
+    #[doc(hidden)]
+    Mutation,
+    /// Unstable. A byte-range lock, including the time between the requests for one that is held.
+    #[doc(hidden)]
+    Lock,
+}
+
+impl From<ServerWait> for WaitCause {
+    fn from(wait: ServerWait) -> Self {
+        match wait {
+            ServerWait::Mutation => Self::Mutation,
+            ServerWait::Lock => Self::Lock,
+        }
+    }
 }
 
 impl WaitCause {
-    const ALL: [Self; 6] =
-        [Self::Open, Self::Expired, Self::MissingName, Self::Permissions, Self::Metadata, Self::Data];
+    pub(crate) const ALL: [Self; 8] = [
+        Self::Open,
+        Self::Expired,
+        Self::MissingName,
+        Self::Permissions,
+        Self::Metadata,
+        Self::Data,
+        Self::Mutation,
+        Self::Lock,
+    ];
 
     /// The value of the metric label.
     pub fn label(self) -> &'static str {
@@ -36,6 +60,8 @@ impl WaitCause {
             Self::Permissions => "permissions",
             Self::Metadata => "metadata",
             Self::Data => "data",
+            Self::Mutation => ServerWait::Mutation.label(),
+            Self::Lock => ServerWait::Lock.label(),
         }
     }
 
@@ -48,6 +74,8 @@ impl WaitCause {
             Self::Permissions => "permission checks",
             Self::Metadata => "names and listings that were not cached",
             Self::Data => "data that was not cached",
+            Self::Mutation => "writes and other changes",
+            Self::Lock => "locks",
         }
     }
 
@@ -59,6 +87,8 @@ impl WaitCause {
             Self::MissingName => "lookupcache=all",
             Self::Permissions => "a longer acregmax= and acdirmax=",
             Self::Metadata | Self::Data => "forebay warm",
+            Self::Mutation => "a local disk for temporary files, or fewer and larger writes",
+            Self::Lock => "fewer locks, or forebay locks to find their holders",
         }
     }
 }
@@ -77,11 +107,17 @@ impl Waits {
         }))
     }
 
-    /// Records a wait that ends now.
+    /// Records a wait of the current call that ends now.
     pub(crate) fn record(&self, cause: WaitCause, began: Instant) {
+        let time = began.elapsed();
+        note_wait(cause.label(), time);
+        self.add(cause, time);
+    }
+
+    pub(crate) fn add(&self, cause: WaitCause, time: Duration) {
         let (waits, microseconds) = &self.0[cause as usize];
         waits.increment(1);
-        microseconds.increment(u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX));
+        microseconds.increment(u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
     }
 
     pub(crate) fn totals(&self) -> Vec<(WaitCause, Duration)> {

@@ -2,7 +2,10 @@
 //! lines elsewhere. The commands format the results.
 
 use std::{
+    collections::HashSet,
+    fs::File,
     io::{BufRead as _, BufReader, IsTerminal as _, Read as _},
+    path::Path,
     sync::{
         atomic::{AtomicBool, Ordering},
         mpsc::{self, RecvTimeoutError},
@@ -16,15 +19,17 @@ use forebay_admin::{
     cluster_jobs::{ClusterLine, ExtraLine},
     doctor::diagnose::bytes,
 };
-use forebay_cache::manage::progress::{FAILURES_MAX, Totals};
-use forebay_config::text;
+use forebay_cache::manage::progress::{FAILURES_MAX, Failure, Totals};
 use forebay_telemetry::text::escape;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use super::node::{Node, check_status};
+use super::{
+    node::{Node, check_status},
+    path_list::PathList,
+};
 
-/// Maximum size of a list of paths.
-const LIST_MIB_MAX: u64 = 256;
+/// The bytes of the paths in one request. JSON can make them six times as many, and a node takes 2 MiB.
+const BATCH_BYTES: usize = 256 << 10;
 /// Read timeout. A working node sends a line twice per second.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time between two lines of progress where there is no terminal.
@@ -46,13 +51,52 @@ pub(super) struct Paths {
     files_from: Option<std::path::PathBuf>,
 }
 
+/// Some of the paths, for one request.
+#[derive(Default)]
+pub(super) struct Batch {
+    pub(super) paths: Vec<String>,
+    /// The entries of the list that are no paths.
+    pub(super) failures: Vec<Failure>,
+}
+
 impl Paths {
-    /// The paths of the arguments and of the list.
-    pub(super) fn all(&self) -> anyhow::Result<Vec<String>> {
-        let mut paths = self.paths.clone();
-        paths.extend(self.files_from.as_deref().map(read_paths).transpose()?.unwrap_or_default());
-        anyhow::ensure!(!paths.is_empty(), "the list of paths is empty");
-        Ok(paths)
+    pub(super) fn is_list(&self) -> bool {
+        self.files_from.is_some()
+    }
+
+    /// Calls `work` with the paths of the arguments and of the list, which is read meanwhile.
+    pub(super) fn in_batches(&self, mut work: impl FnMut(Batch) -> anyhow::Result<()>) -> anyhow::Result<()> {
+        let name =
+            self.files_from.as_deref().map(|name| if name == Path::new("-") { Path::new("/dev/stdin") } else { name });
+        let unreadable = || name.map(Path::display).map(|name| name.to_string()).unwrap_or_default();
+        let mut list =
+            name.map(|name| File::open(name).and_then(PathList::new)).transpose().with_context(unreadable)?;
+        let (mut arguments, mut is_first) = (self.paths.iter(), true);
+        loop {
+            let (mut batch, mut seen, mut bytes) = (Batch::default(), HashSet::new(), 0);
+            while batch.paths.len() + batch.failures.len() < PATHS_MAX && bytes < BATCH_BYTES {
+                let entry = match (arguments.next(), &mut list) {
+                    (Some(path), _) => Some(Ok(path.clone())),
+                    (None, list) => list.as_mut().map(PathList::next).transpose().with_context(unreadable)?.flatten(),
+                };
+                match entry {
+                    Some(Ok(path)) if seen.contains(&path) => {}
+                    Some(Ok(path)) => {
+                        bytes += path.len();
+                        seen.insert(path.clone());
+                        batch.paths.push(path);
+                    }
+                    Some(Err(failure)) => batch.failures.push(failure),
+                    None => break,
+                }
+            }
+            if batch.paths.is_empty() && batch.failures.is_empty() {
+                anyhow::ensure!(!is_first, "the list of paths is empty");
+                return Ok(());
+            }
+            is_first = false;
+            work(batch)?;
+        }
     }
 }
 
@@ -88,9 +132,32 @@ impl Files {
         Task { uid: self.uid, gid: self.gid, ..task }
     }
 
+    /// All paths, for a background job. It stops at more than such a job can have.
     pub(super) fn all_paths(&self) -> anyhow::Result<Vec<String>> {
-        self.paths.all()
+        let (mut paths, mut bytes) = (Vec::new(), 0);
+        self.paths.in_batches(|mut batch| {
+            batch.failures.iter().for_each(print_failure);
+            bytes += batch.paths.iter().map(String::len).sum::<usize>();
+            paths.append(&mut batch.paths);
+            check_background_size(paths.len(), bytes)
+        })?;
+        Ok(paths)
     }
+}
+
+/// A background job has at most this many parts. All jobs together may have 16 MiB, and half of that is left for pins and
+/// other jobs.
+const PARTS_MAX: usize = 128;
+pub(super) const LIST_BYTES_MAX: usize = 8 << 20;
+
+pub(super) fn check_background_size(paths: usize, bytes: usize) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        paths <= PARTS_MAX * PATHS_MAX && bytes <= LIST_BYTES_MAX,
+        "a background job takes at most {} paths and {} MiB; name their directories, or omit --background",
+        PARTS_MAX * PATHS_MAX,
+        LIST_BYTES_MAX >> 20
+    );
+    Ok(())
 }
 
 /// Files and directories to skip.
@@ -125,15 +192,18 @@ pub(super) fn run_job(
     task: &Task,
     mut row: impl FnMut(ClusterLine),
 ) -> anyhow::Result<Report> {
-    let (paths, request) = (files.all_paths()?, &task.request);
-    let parameters = if scope.this_node { String::new() } else { format!("?scope=cluster&estimate={}", !files.json) };
-    let route = format!("/v1/{}{parameters}", verb.name());
+    let (request, is_list) = (&task.request, files.paths.is_list());
+    let parameters = if scope.this_node { String::new() } else { format!("&scope=cluster&estimate={}", !files.json) };
+    let route = format!("/v1/{}?each={is_list}{parameters}", verb.name());
     let is_interrupted = super::signals::watch(&[tokio::signal::unix::SignalKind::interrupt()])?;
     let mut sum = Report::default();
-    for batch in paths.chunks(PATHS_MAX) {
-        let task =
-            files.with_user(Task { request: Request { paths: batch.to_vec(), ..request.clone() }, ..task.clone() });
-        let report = match run_batch((verb, &route), files, (&task, &is_interrupted), &mut row)? {
+    files.paths.in_batches(|Batch { paths, mut failures }| {
+        let task = files.with_user(Task { request: Request { paths, ..request.clone() }, ..task.clone() });
+        let outcome = match task.request.paths.is_empty() {
+            true => Ok(Report::default()),
+            false => run_batch((verb, &route), files, (&task, &is_interrupted), &mut failures, &mut row)?,
+        };
+        let report = match outcome {
             Ok(report) => report,
             Err(totals) => {
                 eprintln!("interrupted after {}", progress_text(&sum.totals.plus(&totals)));
@@ -146,9 +216,11 @@ pub(super) fn run_job(
             }
         };
         sum.totals = sum.totals.plus(&report.totals);
-        sum.failures.extend(report.failures.into_iter().take(FAILURES_MAX.saturating_sub(sum.failures.len())));
+        sum.totals.failed += failures.len() as u64;
+        sum.failures.extend(failures.into_iter().chain(report.failures).take(FAILURES_MAX.saturating_sub(sum.failures.len())));
         (sum.seconds, sum.evicted_chunks) = (sum.seconds + report.seconds, sum.evicted_chunks + report.evicted_chunks);
-    }
+        Ok(())
+    })?;
     sum.rate = sum.totals.fetched_bytes as f64 / sum.seconds.max(0.001);
     if let (Some(pattern), 0) = (&request.r#match, sum.totals.files) {
         eprintln!("warning: no file matches `{}`; to match in subdirectories, start it with **/", escape(pattern));
@@ -156,25 +228,12 @@ pub(super) fn run_job(
     Ok(sum)
 }
 
-fn read_paths(file: &std::path::Path) -> anyhow::Result<Vec<String>> {
-    let file = if file == std::path::Path::new("-") { std::path::Path::new("/dev/stdin") } else { file };
-    Ok(parse_paths(text::read_at_most(file, LIST_MIB_MAX).map_err(anyhow::Error::msg)?))
-}
-
-/// Paths between NULs are taken as they are. Lines are trimmed, and may be comments.
-fn parse_paths(text: String) -> Vec<String> {
-    if text.contains('\0') {
-        return text.split('\0').filter(|path| !path.trim().is_empty()).map(str::to_owned).collect();
-    }
-    let text = text::normalize_newlines(text);
-    text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')).map(str::to_owned).collect()
-}
-
-/// The report, or the totals so far if the command is interrupted.
+/// The report, or the totals so far if the command is interrupted. Adds the paths that the node leaves out to `refused`.
 fn run_batch(
     (verb, route): (Verb, &str),
     files: &Files,
     (task, is_interrupted): (&Task, &AtomicBool),
+    refused: &mut Vec<Failure>,
     mut row: impl FnMut(ClusterLine),
 ) -> anyhow::Result<Result<Report, Totals>> {
     let lines = send(route, &files.node, task)?;
@@ -216,6 +275,7 @@ fn run_batch(
             ClusterLine::Extra(ExtraLine::Warning { text }) => {
                 display.suspend(|| eprintln!("warning: {}", escape(&text)))
             }
+            ClusterLine::Extra(ExtraLine::Refused(failure)) => refused.push(failure),
             line if !files.json => display.suspend(|| row(line)),
             _ => {}
         }
@@ -223,9 +283,13 @@ fn run_batch(
 }
 
 /// Sends the request and returns the response lines. A separate thread reads them, so that the caller can time out.
-fn send(route: &str, node: &Node, task: &Task) -> anyhow::Result<mpsc::Receiver<anyhow::Result<String>>> {
+pub(super) fn send(
+    route: &str,
+    node: &Node,
+    body: &impl serde::Serialize,
+) -> anyhow::Result<mpsc::Receiver<anyhow::Result<String>>> {
     let post = node.action_request(minreq::post, route)?.with_header("Content-Type", "application/json");
-    let (post, admin) = (post.with_body(serde_json::to_string(task)?), node.admin);
+    let (post, admin) = (post.with_body(serde_json::to_string(body)?), node.admin);
     let connect = move || {
         let reply = post.send_lazy().with_context(|| format!("cannot reach a node at {admin}; is it running?"))?;
         let code = reply.status_code;
@@ -311,14 +375,16 @@ impl ProgressDisplay {
     }
 }
 
+pub(super) fn print_failure(failure: &Failure) {
+    eprintln!("{}: {}", escape(&failure.path), escape(&failure.reason));
+}
+
 /// Prints the failures.
 ///
 /// # Errors
 /// There was at least one failure.
 pub fn check_failures(report: &Report) -> anyhow::Result<()> {
-    for failure in &report.failures {
-        eprintln!("{}: {}", escape(&failure.path), escape(&failure.reason));
-    }
+    report.failures.iter().for_each(print_failure);
     let (failed, listed) = (report.totals.failed, report.failures.len() as u64);
     match failed {
         0 => Ok(()),
@@ -332,14 +398,5 @@ pub fn vanished_suffix(totals: &Totals) -> String {
     match totals.vanished {
         0 => String::new(),
         count => format!(", {count} disappeared during the operation"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn list_may_have_comments_spaces_or_nul_separators() {
-        assert_eq!(super::parse_paths("# shot 10\r\n/t/a b \r\n\n  /t/#c\t\n".into()), ["/t/a b", "/t/#c"]);
-        assert_eq!(super::parse_paths("/t/a \0/t/b\nc\0\n".into()), ["/t/a ", "/t/b\nc"]);
     }
 }

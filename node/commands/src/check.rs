@@ -1,24 +1,30 @@
 //! `forebay check`.
 
 use forebay_admin::{
-    cache::{Line, Request, Verb},
+    cache::{Line, Request, Task, Verb},
     cluster_jobs::{ClusterLine, ExtraLine},
     doctor::diagnose::bytes,
+    file_rows::ClusterFile,
 };
-use forebay_cache::manage::progress::Totals;
+use forebay_cache::manage::{FileRow, progress::Totals};
 use forebay_telemetry::text::escape;
 
-use super::cache_client::{Exclude, Files, Scope, check_failures, run_job};
+use super::{
+    cache_client::{Exclude, Files, Scope, check_failures, run_job},
+    status::duration,
+};
 
 const EXAMPLES: &str = "\
 Examples:
   forebay check /models /data/train
   forebay check /models --match '**/*.safetensors' --files
+  forebay check /models --verify=5
   forebay check /models --json
 
-No file data is read. Bytes that are both in RAM and on NVMe count as RAM. The row for the cluster counts
-the bytes that their owners have cached.
-Exit status: 0 all files were checked, 1 some could not be checked (they are listed), 2 invalid arguments.";
+Without --verify no file data is read. Bytes that are both in RAM and on NVMe count as RAM. The rows of files, and the row
+for the cluster, count the bytes that their owners have cached. VALIDATED is the time since the source has confirmed the
+cached version.
+Exit status: 0 all files were checked, 1 some could not be checked or differed (they are listed), 2 invalid arguments.";
 
 /// Arguments.
 #[derive(Debug, clap::Args)]
@@ -33,28 +39,41 @@ pub struct Arguments {
     /// Print a row for each file.
     #[arg(long = "files")]
     each: bool,
+    /// Compare the cached data, or this percentage of it, with the source's, and discard what differs.
+    #[arg(long, value_name = "PERCENT", num_args = 0..=1, require_equals = true, default_missing_value = "100", value_parser = clap::value_parser!(u8).range(1..=100))]
+    verify: Option<u8>,
 }
 
 /// Shows how much of files and trees is cached.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    let task = arguments.exclude.task(Request { files: arguments.each, ..arguments.files.request() });
-    let mut has_header = false;
+    let (request, each) = (Request { files: arguments.each, ..arguments.files.request() }, arguments.each);
+    let (task, mut has_header) = (Task { verify: arguments.verify, ..arguments.exclude.task(request) }, false);
     let report = run_job((Verb::Check, arguments.scope), &arguments.files, &task, |line| {
         if !std::mem::replace(&mut has_header, true) {
-            println!("{:>10} {:>12} {:>12} {:>12} {:>6}  PATH", "FILES", "BYTES", "RAM", "NVME", "CACHED");
+            let first = if each { "PIN VALIDATED" } else { "     FILES" };
+            println!("{first} {:>12} {:>12} {:>12} {:>6}  PATH", "BYTES", "RAM", "NVME", "CACHED");
         }
         match line {
-            ClusterLine::Own(line) => print!("{}", row(&line)),
+            ClusterLine::File(ClusterFile { row: file, is_pinned, validated_seconds, .. }) => {
+                let age = validated_seconds.map_or("due".into(), duration);
+                println!("{:<3} {age:>9} {}", if is_pinned { "yes" } else { "no" }, file_cells(&file));
+            }
+            ClusterLine::Own(Line::File(file)) => println!("{:<3} {:>9} {}", "-", "-", file_cells(&file)),
+            _ if each => {}
+            ClusterLine::Own(Line::Path { path, totals }) => print_path(&path, &totals),
             ClusterLine::Extra(ExtraLine::Node { node, path, totals }) => {
-                print!("{}", row(&Line::Path { path: format!("{path} on node {node}"), totals }));
+                print_path(&format!("{path} on node {node}"), &totals)
             }
             ClusterLine::Extra(ExtraLine::Cluster { path, bytes: size, cached_bytes }) if size > 0 => {
                 let (share, size) = (percent(cached_bytes, size), bytes(size as f64));
                 println!("{:10} {size:>12} {:25} {share:>6}  {} in the cluster", "", "", escape(&path));
             }
-            ClusterLine::Extra(_) => {}
+            _ => {}
         }
     })?;
+    if arguments.verify.is_some() {
+        eprintln!("{} compared with the source", bytes(report.totals.fetched_bytes as f64));
+    }
     check_failures(&report)
 }
 
@@ -63,34 +82,16 @@ fn percent(cached: u64, size: u64) -> String {
     format!("{:.0}%", if cached < size { (cached as f64 * 100.0 / size as f64).min(99.0) } else { 100.0 })
 }
 
-fn row(line: &Line) -> String {
-    let (files, size, ram, nvme, path) = match line {
-        Line::File(file) => ("".into(), file.size, file.ram_bytes, file.nvme_bytes, &file.path),
-        Line::Path { path, totals: Totals { files, bytes, ram_bytes, nvme_bytes, .. } } => {
-            (files.to_string(), *bytes, *ram_bytes, *nvme_bytes, path)
-        }
-        Line::Progress { .. } | Line::Report(_) => return String::new(),
-    };
-    let is_unknown = size == 0 && matches!(line, Line::Path { totals, .. } if totals.failed > 0);
-    let (share, path) = (if is_unknown { "?".into() } else { percent(ram + nvme, size) }, escape(path));
+fn cells([size, ram, nvme]: [u64; 3], share: &str, path: &str) -> String {
     let [size, ram, nvme] = [size, ram, nvme].map(|count| bytes(count as f64));
-    format!("{files:>10} {size:>12} {ram:>12} {nvme:>12} {share:>6}  {path}\n")
+    format!("{size:>12} {ram:>12} {nvme:>12} {share:>6}  {}", escape(path))
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+fn file_cells(FileRow { path, size, ram_bytes: ram, nvme_bytes: nvme }: &FileRow) -> String {
+    cells([*size, *ram, *nvme], &percent(ram + nvme, *size), path)
+}
 
-    #[test]
-    fn row_shows_cached_bytes_per_tier() {
-        let totals = Totals { files: 3, bytes: 4 << 20, ram_bytes: 1 << 20, nvme_bytes: 2 << 20, ..Totals::default() };
-        let text = row(&Line::Path { path: "/x".into(), totals });
-        assert_eq!(
-            text.split_whitespace().collect::<Vec<_>>(),
-            ["3", "4.0", "MiB", "1.0", "MiB", "2.0", "MiB", "75%", "/x"]
-        );
-        let nearly = Totals { bytes: 100_000, ram_bytes: 99_999, ..totals };
-        let text = row(&Line::Path { path: "/x".into(), totals: Totals { nvme_bytes: 0, ..nearly } });
-        assert!(text.contains(" 99%"), "{text}");
-    }
+fn print_path(path: &str, &Totals { files, bytes: size, ram_bytes: ram, nvme_bytes: nvme, failed, .. }: &Totals) {
+    let share = if size == 0 && failed > 0 { "?".into() } else { percent(ram + nvme, size) };
+    println!("{files:>10} {}", cells([size, ram, nvme], &share, path));
 }

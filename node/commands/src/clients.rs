@@ -155,8 +155,9 @@ pub fn locks(arguments: &LocksArguments) -> anyhow::Result<()> {
     let request = arguments.node.action_request(minreq::get, &url)?.with_timeout(TIMEOUT_SECONDS);
     let text = super::node::send(request, arguments.node.admin)?;
     let list: StateList = serde_json::from_str(&text).context("cannot decode the node's response")?;
-    let row = |StateRow { node, name, address, state }: &StateRow| {
+    let row = |(StateRow { node, name, address, state }, is_waiting): (&StateRow, bool)| {
         let kind = match state.kind {
+            _ if is_waiting => "waiting",
             StateKind::Lock => "lock",
             StateKind::Open => "open",
             _ => "delegation",
@@ -179,10 +180,13 @@ pub fn locks(arguments: &LocksArguments) -> anyhow::Result<()> {
         ]
     };
     let headings = ["FILE", " INODE", "STATE", "ACCESS", "BYTES", "NODE", "CLIENT", "ADDRESS", "NAME"];
-    match (arguments.json, list.state.is_empty()) {
+    let mut rows: Vec<_> =
+        list.state.iter().map(|it| (it, false)).chain(list.waiters.iter().map(|it| (it, true))).collect();
+    rows.sort_by_key(|(it, _)| (&it.state.export, &it.state.file));
+    match (arguments.json, rows.is_empty()) {
         (true, _) => println!("{text}"),
         (false, true) => println!("none"),
-        (false, false) => print!("{}", table::render(&headings, list.state.iter().map(row))),
+        (false, false) => print!("{}", table::render(&headings, rows.into_iter().map(row))),
     }
     if list.is_truncated {
         eprintln!("only {STATE_MAX} rows of each node are listed; name a file to see all of its state");

@@ -124,7 +124,7 @@ fn summary(activity: &Activity) -> String {
     let hits = activity.hit_ratio.map_or("none requested".into(), |ratio| format!("{:.0} % cached", ratio * 100.0));
     format!(
         "in {:.1} s: {:.0} operations/s ({:.0} READ, {:.0} GETATTR, LOOKUP, ACCESS), {}/s to clients\n\
-         source: {:.0} calls/s, {}/s   chunks: {hits}   CPU: {:.1} of {:.0} cores   memory: {}\n",
+         source: {:.0} calls/s, {}/s   data: {hits}   CPU: {:.1} of {:.0} cores   memory: {}\n",
         activity.seconds,
         activity.operations,
         activity.reads,

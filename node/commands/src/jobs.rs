@@ -16,7 +16,7 @@ use forebay_cache::manage::progress::Totals;
 use forebay_telemetry::text::escape;
 
 use super::{
-    cache_client::{ProgressDisplay, check_failures},
+    cache_client::{LIST_BYTES_MAX, ProgressDisplay, check_background_size, check_failures},
     node::Node,
     status::duration,
     table,
@@ -38,9 +38,6 @@ const TIMEOUT_SECONDS: u64 = 10;
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
 /// The bytes of one part's paths in JSON. The metadata store allows a quarter more for the rest of the job.
 const PART_BYTES_MAX: usize = 192 << 10;
-/// All jobs together may have 16 MiB, and half of that is left for pins and other jobs.
-const PARTS_MAX: usize = 128;
-const LIST_BYTES_MAX: usize = 8 << 20;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES, args_conflicts_with_subcommands = true)]
@@ -105,12 +102,7 @@ fn divide(paths: &[String]) -> anyhow::Result<Vec<Vec<String>>> {
         (bytes, total) = (bytes + length, total + length);
         parts.last_mut().into_iter().for_each(|part| part.push(path.clone()));
     }
-    anyhow::ensure!(
-        parts.len() <= PARTS_MAX && total <= LIST_BYTES_MAX,
-        "a background job takes at most {} paths and {} MiB; name their directories, or omit --background",
-        PARTS_MAX * PATHS_MAX,
-        LIST_BYTES_MAX >> 20
-    );
+    check_background_size(parts.len() * PATHS_MAX, total)?;
     Ok(parts)
 }
 
@@ -232,6 +224,6 @@ mod tests {
         };
         assert_eq!(lengths(2_049, 10), Some(vec![1_024, 1_024, 1]));
         assert_eq!(lengths(200, 1_021), Some(vec![192, 8]));
-        assert_eq!([lengths(PARTS_MAX * PATHS_MAX + 1, 1), lengths(9_000, 1_000)], [None, None]);
+        assert_eq!([lengths(128 * PATHS_MAX + 1, 1), lengths(9_000, 1_000)], [None, None]);
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! Unstable: this crate is not covered by the compatibility promise.
 
+#[macro_use]
+pub mod output;
+
 mod access;
 pub mod addresses;
 pub mod backup;
@@ -18,6 +21,7 @@ mod export_client;
 pub mod jobs;
 mod node;
 pub mod nodes;
+mod path_list;
 pub mod pin;
 pub mod probe;
 pub mod recover;
@@ -27,24 +31,27 @@ pub mod status;
 mod table;
 pub mod token;
 pub mod top;
+pub mod trace;
 pub mod upgrade;
 pub mod warm;
 
 use std::io::IsTerminal;
 
 use forebay_telemetry::{
+    internal::AUDIT_TARGET,
     text::escape,
     trace::log::{LogFormat, WithCall},
 };
 use tracing_subscriber::{EnvFilter, field::MakeExt as _, fmt::format};
 
-/// Sets up logging to standard error. `FOREBAY_LOG` sets the filter, such as `debug` or `forebay_server::front=trace`.
-/// openraft logs only errors, unless the filter names it. Panics are always logged.
+/// Sets up logging to standard error. `FOREBAY_LOG` sets the filter, such as `debug` or `forebay_cache=debug`.
+/// openraft logs only errors, unless the filter names it. Panics and the audit log are always logged.
 pub fn log(default: &str, format: LogFormat) {
     let chosen = std::env::var("FOREBAY_LOG").unwrap_or_else(|_| default.to_owned());
     let directives = if chosen.contains("openraft") { chosen.clone() } else { format!("{chosen},openraft=error") };
     let filter = EnvFilter::try_new(directives).unwrap_or_else(|_| EnvFilter::new(default));
     let filter = filter.add_directive("forebay_telemetry::panics=error".parse().expect("the directive is valid"));
+    let filter = filter.add_directive(format!("{AUDIT_TARGET}=info").parse().expect("the directive is valid"));
     // Reporting a failed write to the same stream would panic.
     let lines =
         tracing_subscriber::fmt().log_internal_errors(false).with_env_filter(filter).with_writer(std::io::stderr);

@@ -1,13 +1,13 @@
 //! `forebay refresh`.
 
 use anyhow::Context as _;
-use forebay_admin::{
-    cache::PATHS_MAX,
-    refresh::{Refreshed, Request},
-};
+use forebay_admin::refresh::{Refreshed, Request};
 use forebay_telemetry::text::escape;
 
-use super::{cache_client::Paths, node::Node};
+use super::{
+    cache_client::{Paths, print_failure},
+    node::Node,
+};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -34,15 +34,25 @@ pub struct Arguments {
 
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let mut sum = Refreshed::default();
-    for batch in arguments.paths.all()?.chunks(PATHS_MAX) {
-        let response = arguments.node.post("/v1/refresh", &Request { paths: batch.to_vec() })?;
+    let mut failed = 0;
+    arguments.paths.in_batches(|batch| {
+        batch.failures.iter().for_each(print_failure);
+        failed += batch.failures.len();
+        if batch.paths.is_empty() {
+            return Ok(());
+        }
+        let response =
+            arguments.node.post("/v1/refresh", &Request { paths: batch.paths, each: arguments.paths.is_list() })?;
         let mut refreshed: Refreshed = serde_json::from_str(&response).context("cannot decode the node's response")?;
+        refreshed.failures.iter().for_each(print_failure);
+        failed += refreshed.failures.len();
         refreshed.errors.retain(|error| sum.errors.iter().all(|earlier| earlier.node != error.node));
         sum.errors.append(&mut refreshed.errors);
         sum.exports.append(&mut refreshed.exports);
         sum.nodes.append(&mut refreshed.nodes);
         sum.seconds += refreshed.seconds;
-    }
+        Ok(())
+    })?;
     sum.nodes.retain(|node| sum.errors.iter().all(|error| error.node != *node));
     if arguments.json {
         println!("{}", serde_json::to_string(&sum)?);
@@ -59,5 +69,6 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
         sum.errors.is_empty(),
         "the nodes above may serve the old state until their attribute timeouts; repeat the command"
     );
+    anyhow::ensure!(failed == 0, "{failed} failed, listed above");
     Ok(())
 }

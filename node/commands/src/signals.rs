@@ -18,8 +18,15 @@ pub(super) fn watch(kinds: &[SignalKind]) -> std::io::Result<Arc<AtomicBool>> {
     let is_set = Arc::new(AtomicBool::new(false));
     let flag = is_set.clone();
     std::thread::spawn(move || {
-        runtime.block_on(select_all(signals.iter_mut().map(|signal| Box::pin(signal.recv()))));
+        let mut wait = || drop(runtime.block_on(select_all(signals.iter_mut().map(|signal| Box::pin(signal.recv())))));
+        wait();
         flag.store(true, Ordering::Relaxed);
+        // A later signal ends a command that is blocked, as on its input. timeout(1) sends two at once.
+        let first = std::time::Instant::now();
+        while first.elapsed().as_secs() < 1 {
+            wait();
+        }
+        std::process::exit(130);
     });
     Ok(is_set)
 }

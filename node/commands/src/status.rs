@@ -1,7 +1,13 @@
 //! `forebay status`.
 
 use anyhow::Context as _;
-use forebay_admin::{Status, StatusAndProblems, cluster::Members, doctor::Severity, problems::Problems};
+use forebay_admin::{
+    Status, StatusAndProblems,
+    cluster::Members,
+    doctor::{Severity, diagnose::bytes},
+    problems::Problems,
+    savings::Savings,
+};
 use forebay_assembly::fleet::FleetStatus;
 use forebay_telemetry::text::escape;
 
@@ -39,7 +45,10 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let of_cluster =
         fetch(arguments.node.admin, "/v1/problems", 5).ok().and_then(|text| serde_json::from_str(&text).ok());
     let Problems { problems } = of_cluster.unwrap_or(problems);
+    let savings =
+        fetch(arguments.node.admin, "/v1/savings", 5).ok().and_then(|text| serde_json::from_str::<Savings>(&text).ok());
     if arguments.json {
+        body["savings"] = serde_json::to_value(savings)?;
         body["problems"] = serde_json::to_value(&problems)?;
         println!("{body}");
     } else {
@@ -47,7 +56,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
             .iter()
             .filter(|it| it.finding.severity != Severity::Info)
             .for_each(|it| print!("{}", paragraph_of(it)));
-        print!("{}", render(&status));
+        print!("{}", render(&status, savings));
         if problems.iter().any(|it| it.finding.what == "no-quorum") {
             println!("Without a quorum, this table shows the last known state.");
         }
@@ -55,7 +64,22 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     require_no_critical(problems.iter().map(|it| &it.finding))
 }
 
-fn render(status: &Status) -> String {
+fn render_savings(day: &Savings) -> String {
+    let (saved, share) =
+        (day.client_bytes.saturating_sub(day.source_bytes) as f64, |part: f64, all: u64| part * 100.0 / all as f64);
+    let calls = match day.client_calls.checked_sub(day.source_calls) {
+        Some(saved) => format!("{saved} of {} calls", day.client_calls),
+        None => format!("no calls: the sources got {} for {}", day.source_calls, day.client_calls),
+    };
+    let (time, all) = (duration(day.seconds), bytes(day.client_bytes as f64));
+    format!(
+        "saved    in {time}: {} of {all} (hit ratio {:.0} %), {calls}\n",
+        bytes(saved),
+        share(saved, day.client_bytes.max(1))
+    )
+}
+
+fn render(status: &Status, savings: Option<Savings>) -> String {
     let grace = match (status.grace_seconds_left, status.grace_clients_expected) {
         (0, _) => "over".to_owned(),
         (seconds, clients) => format!("{seconds} s left, {clients} clients expected"),
@@ -76,6 +100,7 @@ fn render(status: &Status) -> String {
     if !matches!(status.tls.as_str(), "" | "off") {
         text += &format!("tls      {}\n", status.tls);
     }
+    text.extend(savings.iter().filter(|day| day.source_calls > 0 && day.client_calls > 0).map(render_savings));
     let width = status.exports.iter().map(|export| export.name.len()).max().unwrap_or(0);
     for export in &status.exports {
         text += &format!("export   {:width$}  {}  {}\n", escape(&export.name), export.access, escape(&export.source));
@@ -217,7 +242,7 @@ mod tests {
                 ..FleetStatus::default()
             }),
         };
-        let text = render(&status);
+        let text = render(&status, None);
         assert!(
             text.contains("up 10 min")
                 && text.contains("12 s left, 1 clients expected")
@@ -230,7 +255,7 @@ mod tests {
         assert!(text.contains("backup   /a  7 s ago  900 bytes  outdated  FAILED: the source refuses root"), "{text}");
         assert!(text.contains("machine  i-1  spot  eu-west-1a  at risk of interruption"), "{text}");
         assert!(text.contains("group    -  -") && text.contains("denied for 2 min: the role may not"), "{text}");
-        let none = render(&Status { seals_copies: false, copies: vec![], ..status });
+        let none = render(&Status { seals_copies: false, copies: vec![], ..status }, None);
         assert!(none.contains("no recovery key"), "{none}");
     }
 }

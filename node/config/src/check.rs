@@ -103,6 +103,14 @@ pub fn warnings(config: &Settings) -> Vec<String> {
             found.push(format!("cache: the parent of {} does not exist; is its disk mounted?", store.display()));
         }
     }
+    for (store, bytes) in config.cache.stores.iter().filter_map(|store| Some((store, config.cache.store_bytes?))) {
+        if let Some(room) =
+            forebay_store::internal::room_in(store).filter(|room| *room < bytes && !is_device_path(store))
+        {
+            let (bytes, room, store) = (show_size(bytes), show_size(room >> 20 << 20), store.display());
+            found.push(format!("cache_size is {bytes}, but {store} has room for {room}; lower it, or leave it out"));
+        }
+    }
     let memory = crate::memory_limit::own_memory_limit();
     if config.cache.ram > memory {
         found.push(format!("ram_cache is {}, but this machine has {}", show_size(config.cache.ram), show_size(memory)));

@@ -142,6 +142,9 @@ impl ClusterFlags {
             ));
         }
         let group = group(&merged.join)?;
+        for seed in merged.join.iter_mut().filter(|seed| seed.parse::<std::net::Ipv6Addr>().is_ok()) {
+            *seed = format!("[{seed}]");
+        }
         for seed in merged.join.iter_mut().filter(|seed| !seed.contains(':') || seed.ends_with(']')) {
             *seed = format!("{seed}:{}", DEFAULT_CONTROL.rsplit(':').next().unwrap_or_default());
         }

@@ -32,6 +32,9 @@ pub struct ExportSettings {
     /// The options that do not concern `clients`.
     pub(crate) others: Vec<String>,
     pub refuses_locks: bool,
+    pub is_audited: bool,
+    /// An attribute timeout has moved its other bound, which earlier releases refuse.
+    has_moved_bound: bool,
     /// The options that contradict each other, and what else is probably not meant.
     pub(crate) contradictions: Vec<String>,
     pub(crate) doubts: Vec<String>,
@@ -146,6 +149,7 @@ const EXPORT_OPTIONS: &[&str] = &[
     "backup=",
     "nfs3=",
     "locks=",
+    "audit=",
     "pnfs=",
     "delegations=",
     "sec=",
@@ -233,11 +237,13 @@ impl ExportSettings {
             ("fail_after=", Feature::FailAfter),
             ("source_writers=", Feature::SourceWriters),
             ("locks=", Feature::Guards),
+            ("audit=", Feature::Guards),
         ];
         let rules = (!self.clients.is_uniform()).then_some(("NETWORK(OPTIONS)", Feature::ClientRules));
         let secure = self.clients.is_any_secure().then_some(("secure", Feature::Guards));
         let given = gated.into_iter().filter(|(prefix, _)| self.given.iter().any(|option| option.starts_with(prefix)));
-        given.chain(rules).chain(secure)
+        let bound = self.has_moved_bound.then_some(("an attribute timeout beyond its other bound", Feature::Guards));
+        given.chain(rules).chain(secure).chain(bound)
     }
 
     /// The options of each client network. The first that includes a client applies to it.
@@ -254,7 +260,7 @@ impl ExportSettings {
     }
 
     fn guards(&self, is_secure: bool) -> Guards {
-        Guards { is_secure, refuses_locks: self.refuses_locks }
+        Guards { is_secure, refuses_locks: self.refuses_locks, is_audited: self.is_audited }
     }
 
     /// Adds the guards and the client rules to an export that has `self.options`.
@@ -275,11 +281,27 @@ impl ExportSettings {
         given: Vec<String>,
         notation: Notation,
     ) -> Self {
-        let (clients, (refuses_locks, rule, remote)) = (notation.rules(), Default::default());
+        let (clients, (refuses_locks, is_audited, has_moved_bound, rule, remote)) =
+            (notation.rules(), Default::default());
         let (Notation { others, contradictions, doubts, .. }, options) =
             (notation, clients.onto(ExportOptions::default()));
         let (name, url) = (name.to_owned(), url.to_owned());
-        Self { name, url, given, source, options, clients, others, refuses_locks, contradictions, doubts, rule, remote }
+        Self {
+            name,
+            url,
+            given,
+            source,
+            options,
+            clients,
+            others,
+            refuses_locks,
+            is_audited,
+            has_moved_bound,
+            contradictions,
+            doubts,
+            rule,
+            remote,
+        }
     }
 
     /// Builds an export from its parts.
@@ -395,17 +417,29 @@ impl ExportSettings {
                 self.remote.apply(key, value).map_err(|what| format!("{key}={what}"))?;
             } else if key == "locks" {
                 self.refuses_locks = !is_first(key, value, ["on", "off"])?;
+            } else if key == "audit" {
+                self.is_audited = !is_first(key, value, ["off", "on"])?;
             } else if !plain_option(&mut self.options, option)? {
                 return Err(unknown(option, is_network));
             }
         }
         self.rule = Rule::parse(&self.given)?;
-        let policy = &self.remote.cached.policy;
+        let policy = &mut self.remote.cached.policy;
         if is_network && policy.consistency == Consistency::Strict && self.options.delegations != Delegations::Off {
             return Err("policy=strict revalidates on every access, so it requires delegations=off".into());
         }
-        if policy.acregmin > policy.acregmax || policy.acdirmin > policy.acdirmax {
-            return Err("acregmin must not exceed acregmax, and acdirmin must not exceed acdirmax".into());
+        let is_given = |key: &str| given.iter().any(|option| option.split_once('=').is_some_and(|it| it.0 == key));
+        for ((low, min), (high, max)) in [
+            (("acregmin", &mut policy.acregmin), ("acregmax", &mut policy.acregmax)),
+            (("acdirmin", &mut policy.acdirmin), ("acdirmax", &mut policy.acdirmax)),
+        ] {
+            match (is_given(low), is_given(high)) {
+                _ if min <= max => continue,
+                (true, true) => return Err(format!("{low} must not exceed {high}")),
+                (true, false) => *max = *min,
+                (false, _) => *min = *max,
+            }
+            self.has_moved_bound = true;
         }
         Ok(())
     }

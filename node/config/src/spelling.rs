@@ -21,6 +21,7 @@ const REDUNDANT: &[&str] = &[
     "wdelay",
     "no_wdelay",
     "crossmnt",
+    "hide",
     "nohide",
     "hard",
     "*",

@@ -13,17 +13,12 @@ const BYTE_ORDER_MARK: char = '\u{feff}';
 /// # Errors
 /// The file cannot be read or is not text. The message names the file.
 pub fn read(path: &Path) -> Result<String, String> {
-    read_at_most(path, FILE_MIB_MAX)
-}
-
-/// As [`read`], with another limit.
-pub fn read_at_most(path: &Path, mebibytes: u64) -> Result<String, String> {
     let named = |reason: String| format!("{}: {reason}", path.display());
     let mut bytes = Vec::new();
     let file = File::open(path).map_err(|error| named(error.to_string()))?;
-    file.take((mebibytes << 20) + 1).read_to_end(&mut bytes).map_err(|error| named(error.to_string()))?;
-    if bytes.len() as u64 > mebibytes << 20 {
-        return Err(named(format!("is larger than the limit of {mebibytes} MiB")));
+    file.take((FILE_MIB_MAX << 20) + 1).read_to_end(&mut bytes).map_err(|error| named(error.to_string()))?;
+    if bytes.len() as u64 > FILE_MIB_MAX << 20 {
+        return Err(named(format!("is larger than the limit of {FILE_MIB_MAX} MiB")));
     }
     decode(bytes).map_err(named)
 }

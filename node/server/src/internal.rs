@@ -1,12 +1,31 @@
 //! What the node needs of the server beyond its released interface. Unstable: this module is not covered by the
 //! compatibility promise.
 
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc};
 
+use forebay_meta::state::FileKey;
 use serde::{Deserialize, Serialize};
 
-pub use crate::files::internal::Guards;
-use crate::{server::Server, state::holds::HeldFile};
+pub use crate::{
+    calls::{
+        Calls, PAGE_MAX, TracePage,
+        record::{CallFilter, CallRecord, ClientPattern},
+    },
+    files::internal::Guards,
+};
+use crate::{
+    server::Server,
+    state::{holds::HeldFile, reports::StateReport},
+};
+
+pub fn calls(server: &Server) -> &Calls {
+    &server.calls
+}
+
+/// The requests for locks that are blocked at this node, optionally of one file, each with its client's address.
+pub fn lock_waiters(server: &Server, file: Option<FileKey>) -> Vec<(IpAddr, StateReport)> {
+    server.waiter_reports(file)
+}
 
 /// Declares that no load balancer is in front of the node, so that a mount always reaches it at one address.
 pub fn declare_no_balancer(server: &Server) {

@@ -5,6 +5,7 @@
 
 pub mod activity;
 pub mod balance;
+mod calls;
 mod cluster_node;
 pub mod cluster_state;
 mod compat;

@@ -154,6 +154,7 @@ pub struct Server {
     /// The traffic of each client address.
     pub traffic: crate::traffic::Traffic,
     pub activity: crate::activity::Activity,
+    pub(crate) calls: crate::calls::Calls,
     /// The connections to floating addresses.
     pub endpoints: crate::endpoints::Endpoints,
     /// The node is draining, so new clients are relayed to other nodes.
@@ -242,6 +243,7 @@ impl Server {
             duplicate_names: Mutex::default(),
             traffic: Default::default(),
             activity: Default::default(),
+            calls: Default::default(),
             endpoints: Default::default(),
             started: Instant::now(),
             node,

@@ -1,5 +1,8 @@
 //! `forebay config check`.
 
+use std::io::stdout;
+
+use forebay_commands::output::write;
 use forebay_config::{ExportSettings, Refused, Settings, SourceConfig, check, encryption};
 use forebay_exports::probe::Probe;
 use forebay_telemetry::{text::escape, trace::log::LogFormat};
@@ -47,7 +50,7 @@ pub fn run(Arguments::Check { offline, settings }: Arguments) -> anyhow::Result<
     let certificate = config.tls.as_ref().and_then(|tls| encryption::read(tls).err()).map(|error| format!("{error:#}"));
     errors.extend(certificate.filter(|error| !errors.contains(error)));
     for (key, value) in check::settings(&config) {
-        println!("{key:<23} {}", escape(&value));
+        write(stdout(), format_args!("{key:<23} {}\n", escape(&value)));
     }
     let runtime = forebay_commands::runtime(false)?;
     let checks = config
@@ -57,7 +60,7 @@ pub fn run(Arguments::Check { offline, settings }: Arguments) -> anyhow::Result<
     runtime.block_on(stream::iter(checks).buffered(CONCURRENT_CHECKS).for_each(|(export, outcome)| {
         let line = [&export.url].into_iter().chain(&export.given).cloned().collect::<Vec<_>>().join(",");
         let verdict = outcome.as_ref().map_or("", |outcome| if outcome.is_ok() { "  works" } else { "  FAILS" });
-        println!("{:<23} {}={}{verdict}", "export", escape(&export.name), escape(&line));
+        write(stdout(), format_args!("{:<23} {}={}{verdict}\n", "export", escape(&export.name), escape(&line)));
         errors.extend(outcome.and_then(Result::err).map(|error| format!("export `{}`: {error:#}", export.name)));
         std::future::ready(())
     }));

@@ -1,9 +1,6 @@
 //! `forebay completions` and `forebay man-pages`, which generate files for packages.
 
-use std::{
-    io::{self, Write as _},
-    path::PathBuf,
-};
+use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::CommandFactory as _;
@@ -35,7 +32,8 @@ pub fn completions(arguments: &Completions) -> anyhow::Result<()> {
     // Generate into a buffer, because `clap_complete` panics if standard output is a closed pipe.
     let mut script = Vec::new();
     clap_complete::generate(arguments.shell, &mut super::Command::command(), "forebay", &mut script);
-    Ok(io::stdout().write_all(&script)?)
+    forebay_commands::output::write(std::io::stdout(), format_args!("{}", String::from_utf8_lossy(&script)));
+    Ok(())
 }
 
 /// Writes a man page for the program and for each command.

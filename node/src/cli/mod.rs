@@ -7,11 +7,11 @@ mod serve;
 
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 use forebay_admin::VERSION;
 use forebay_commands::{
-    addresses, backup, check, clients, demo, describe, doctor, drain, evict, export, jobs, nodes, pin, probe, recover,
-    refresh, status, token, top, upgrade, warm,
+    addresses, backup, check, clients, demo, describe, doctor, drain, evict, export, jobs, nodes, output, pin, probe,
+    recover, refresh, status, token, top, trace, upgrade, warm,
 };
 use forebay_telemetry::text::escape;
 
@@ -64,7 +64,7 @@ pub enum Command {
     Probe(probe::Arguments),
     /// List the clients of all nodes, or evict one.
     Clients(clients::ClientsArguments),
-    /// List the locks, open files and delegations of all nodes.
+    /// List the locks, their waiters, open files and delegations of all nodes.
     Locks(clients::LocksArguments),
     /// List the nodes of a cluster, or remove one.
     #[command(subcommand)]
@@ -80,6 +80,35 @@ pub enum Command {
     Refresh(refresh::Arguments),
     /// Continue a cluster that has lost its quorum for good.
     Recover(recover::Arguments),
+    /// Show clients' calls, or why a job is slow.
+    Trace(trace::Arguments),
+}
+
+/// The commands by task, for `--help`.
+const TASKS: [(&str, &[&str]); 7] = [
+    ("Set up", &["demo", "probe", "config", "serve", "export"]),
+    ("Observe", &["status", "top", "doctor", "trace", "clients", "locks"]),
+    ("Manage the cache", &["warm", "check", "pin", "unpin", "refresh", "evict", "jobs"]),
+    ("Manage the cluster", &["node", "drain", "addresses", "token", "upgrade"]),
+    ("Back up and recover", &["backup", "restore", "recover"]),
+    ("Install", &["completions", "man-pages"]),
+    ("Get help", &["help"]),
+];
+
+/// Unstable. Parses the process's arguments, or exits.
+#[doc(hidden)]
+pub fn parse() -> Command {
+    let mut command = Command::command();
+    command.build();
+    let line = |name: &&str| {
+        let about = command.find_subcommand(name).and_then(clap::Command::get_about);
+        format!("  {name:<12} {}\n", about.map(ToString::to_string).unwrap_or_default())
+    };
+    let groups =
+        TASKS.map(|(task, names)| format!("{task}:\n{}", names.iter().map(line).collect::<String>())).join("\n");
+    let template =
+        format!("{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{groups}\nOptions:\n{{options}}{{after-help}}");
+    Command::from_arg_matches(&command.help_template(template).get_matches()).unwrap_or_else(|error| error.exit())
 }
 
 /// Runs a command.
@@ -109,6 +138,7 @@ pub fn main(command: Command) -> ExitCode {
         Command::Backup(arguments) => backup::backup(&arguments),
         Command::Restore(arguments) => backup::restore(&arguments),
         Command::Recover(arguments) => recover::run(&arguments),
+        Command::Trace(arguments) => trace::run(&arguments),
         Command::Demo(arguments) => demo::run(&arguments),
         Command::Completions(arguments) => files::completions(&arguments),
         Command::ManPages(arguments) => files::man_pages(&arguments),
@@ -116,8 +146,26 @@ pub fn main(command: Command) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            format!("forebay: {}", describe(&error)).lines().for_each(|line| eprintln!("{}", escape(line)));
+            format!("forebay: {}", describe(&error))
+                .lines()
+                .for_each(|line| output::write(std::io::stderr(), format_args!("{}\n", escape(line))));
             ExitCode::FAILURE
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_command_belongs_to_one_task() {
+        let mut command = Command::command();
+        command.build();
+        let mut names: Vec<_> = command.get_subcommands().map(clap::Command::get_name).collect();
+        let mut listed = TASKS.map(|(_, names)| names).concat();
+        names.sort_unstable();
+        listed.sort_unstable();
+        assert_eq!(names, listed);
     }
 }

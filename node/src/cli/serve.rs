@@ -18,7 +18,7 @@ Examples:
   forebay serve --export /tools=nfs://filer/vol/tools --ram-cache 16GiB --cache /var/cache/forebay
   forebay serve --export /assets=nfs3://filer/assets,policy=read-mostly,ro --export /home=nfs://filer/home,policy=strict
   forebay serve --export /data=file:///srv/data,ro,10.0.0.0/8
-  forebay serve --export '/=nfs://filer/,discover=on,exclude=/vol/{tmp,scratch}'
+  forebay serve --export '/=nfs://filer/,10.0.0.0/8,discover=on,exclude=/vol/{tmp,scratch}'
   forebay serve --config /etc/forebay.toml --lease-seconds 30
 
   Bootstrap a cluster of three nodes (the same command on each):
@@ -28,7 +28,7 @@ Examples:
   forebay serve --cluster farm --join n1:2051 --token-file /etc/forebay.token
   On each instance of an Auto Scaling group:
   forebay serve --cluster farm --join asg --bootstrap-expect 3 --imds http://169.254.169.254 \\
-    --token-file /run/forebay/token --admin 0.0.0.0:9049 --admin-token-file /run/forebay/admin
+    --token-file /run/forebay/token --monitor 0.0.0.0:9050 --admin-token-file /run/forebay/admin
 
 Sources:
   nfs://host[:port]/path    NFSv4.2 or NFSv4.1, cached
@@ -44,6 +44,7 @@ Options of all exports (the first choice is the default):
   NETWORK(OPTIONS)          a client network with options of its own, as in exports(5); read-only without rw
   insecure|secure           with secure, calls must come from a port below 1024, which only root can use
   locks=on|off              with off, locks fail, for files that others lock directly at the source
+  audit=off|on              log each creation, removal, rename, truncation and change of permissions
   groups=client|server      use the groups that the client sends, or look them up on the node
   sec=sys|krb5|krb5i|krb5p  accepted security flavours; separate several with colons
   tls=offered|required      whether clients must use TLS

@@ -5,9 +5,10 @@ pub mod parts;
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use forebay_pages::internal::Account;
 
-use crate::{Cache, CacheOptions, OpenError, store::writer::Opener, stores::Stores};
+use crate::{Cache, CacheOptions, ChunkKey, OpenError, Tier, store::writer::Opener, stores::Stores};
 
 /// A part of a chunk of up to this size counts as a use of all of it. That is how a peer reports its use of a small file.
 pub const SMALL_CHUNK_MAX: usize = crate::store::SMALL_CHUNK_MAX;
@@ -33,6 +34,32 @@ impl FetchMemory {
         let (fetches, fills) = (all.fetches.child(fetch_bytes), all.fills.child(fetch_bytes));
         Self { fetches, fills, read_ahead: all.read_ahead.child(read_ahead_bytes) }
     }
+}
+
+/// The data that each tier has for a key. That does not count as a use of it.
+pub async fn copies(cache: &Cache, key: &ChunkKey) -> Vec<(Tier, Bytes)> {
+    let key = cache.inherited.key(key);
+    let mut copies = Vec::from_iter(cache.ram.peek(&key).map(|bytes| (Tier::Ram, bytes)));
+    for store in cache.stores.running() {
+        copies.extend(store.get_unnoticed(key).await.map(|bytes| (Tier::Nvme, bytes)));
+    }
+    copies
+}
+
+/// The most that a store in this directory can have, which need not exist yet. `None` if that is unknown.
+pub fn room_in(directory: &std::path::Path) -> Option<u64> {
+    let existing = directory
+        .ancestors()
+        .map(|it| if it.as_os_str().is_empty() { ".".as_ref() } else { it })
+        .find(|it| it.exists());
+    let space = rustix::fs::statvfs(existing.filter(|it| it.is_dir())?).ok().filter(|space| space.f_blocks > 0)?;
+    let files = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let own = files.filter(|file| file.file_name().to_string_lossy().starts_with(crate::store::open::FILE_NAME));
+    Some(space.f_bavail * space.f_frsize + own.filter_map(|file| Some(file.metadata().ok()?.len())).sum::<u64>())
+}
+
+pub fn is_pinned(cache: &Cache, file: u128) -> bool {
+    cache.stores.running().any(|store| store.is_pinned(file))
 }
 
 /// Opens a cache with one store that uses no thread, for a device that never blocks. The future is the store's writer,

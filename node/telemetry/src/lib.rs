@@ -3,6 +3,8 @@
 //! The metrics themselves are defined next to the code that they measure.
 
 mod compat;
+#[doc(hidden)]
+pub mod internal;
 pub mod metrics;
 pub mod panics;
 pub mod recorder;

@@ -2,16 +2,25 @@
 
 use std::borrow::Cow;
 
-/// Replaces control characters, line separators and bidirectional overrides by escapes such as `\n` and `\u{1b}`.
+/// Replaces control characters, line separators and direction marks by escapes such as `\n` and `\u{1b}`.
 pub fn escape(text: &str) -> Cow<'_, str> {
-    let is_unsafe =
-        |letter: char| letter.is_control() || matches!(letter, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let is_unsafe = |letter: char| {
+        letter.is_control()
+            || matches!(letter, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+    };
     if !text.contains(is_unsafe) {
         return Cow::Borrowed(text);
     }
     let mut escaped = String::with_capacity(text.len() + 8);
-    for letter in text.chars() {
-        if is_unsafe(letter) { escaped.extend(letter.escape_default()) } else { escaped.push(letter) }
+    for (at, letter) in text.char_indices() {
+        let is_byte =
+            || matches!(text.as_bytes()[at + 1..], [b'8' | b'9' | b'a'..=b'f', b'0'..=b'9' | b'a'..=b'f', ..]);
+        match letter {
+            // A byte of a path that is not UTF-8.
+            '\0' if is_byte() => escaped.push_str("\\x"),
+            _ if is_unsafe(letter) => escaped.extend(letter.escape_default()),
+            _ => escaped.push(letter),
+        }
     }
     Cow::Owned(escaped)
 }

@@ -10,6 +10,7 @@ mod page;
 mod privacy;
 mod problems;
 mod terminal;
+mod tracing;
 mod transfers;
 
 use std::{

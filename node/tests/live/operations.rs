@@ -26,7 +26,7 @@ use crate::{
     live::{forebay, node_id, output_text},
 };
 
-fn cluster(nodes: usize, options: &'static str) -> Farm {
+pub fn cluster(nodes: usize, options: &'static str) -> Farm {
     let mut farm = Farm::new(3);
     farm.options = options;
     (0..nodes).for_each(|node| farm.start(node));

@@ -203,7 +203,7 @@ async fn invalid_export_commands_are_rejected_with_explanation() {
         (&["add", "/x=file:///srv"], "each cluster node would serve a different directory"),
         (&["set", "/nowhere", "ro"], "no such export: /nowhere; exports: /tree"),
         (&["set", "/tree", "readonly"], "Valid names: rw, ro"),
-        (&["set", "/tree", "acregmin=90"], "must not exceed"),
+        (&["set", "/tree", "acregmin=90,acregmax=60"], "must not exceed"),
         (&["set", "/tree"], "no options given"),
         (&["set", &format!("/tree={url}"), "ro"], "source cannot be changed"),
         (&["rm", "/nowhere"], "no such export: /nowhere"),

@@ -79,3 +79,19 @@ pub trait Confirmation: fmt::Debug + Send + Sync {
     /// Whether the client has received data that the source may not have, and no error since.
     fn may_mix(&self) -> bool;
 }
+
+/// A cause of waiting that the server measures.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ServerWait {
+    Mutation,
+    Lock,
+}
+
+impl ServerWait {
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Mutation => "mutation",
+            Self::Lock => "lock",
+        }
+    }
+}

@@ -30,8 +30,6 @@ const CHUNKS_MIN: u64 = 100;
 const HIT_RATIO_LOW: f64 = 0.5;
 /// Evictions per chunk lookup above which the cache is thrashing. A cold cache that is filling evicts nothing.
 const EVICTIONS_HIGH: f64 = 0.1;
-/// Largest working set estimate, as a multiple of the cache. Beyond it, hits are too rare for an estimate.
-const MULTIPLE_MAX: f64 = 10.0;
 /// Fraction of all cores that counts as saturated. The kernel's network threads need the rest.
 const CPU_HIGH: f64 = 0.85;
 /// Fraction of the memory limit at which the process risks an OOM kill.
@@ -148,8 +146,7 @@ fn check_source(old: &SourceSample, new: &SourceSample, seconds: f64, findings: 
             in_service / seconds,
             millis(queue)
         );
-        let advice = "The source or the network path to it is slow. Warm the cache (`forebay warm`), revalidate less \
-            often (acregmin, acdirmin, policy=read-mostly with ro), or move the node closer to the source.";
+        let advice = "The source or the network path to it is slow. The note source-wait says what clients wait for.";
         add_finding(findings, Severity::Warning, "source-latency", why, advice);
     }
 }
@@ -260,10 +257,9 @@ fn check_working_set(old: &CacheSample, new: &CacheSample, findings: &mut Vec<Fi
     let capacity = if has_store { new.nvme_capacity } else { new.ram_capacity };
     if share(ram + nvme) < HIT_RATIO_LOW && last_evicts {
         let why = format!(
-            "only {} of chunk lookups hit the cache, and it is evicting: the working set is {} the {} of cache, or \
+            "only {} of chunk lookups hit the cache, and it is evicting: the working set exceeds the {} of cache, or \
              data is read only once",
             percent(share(ram + nvme)),
-            working_set_multiple(share(ram + nvme)),
             bytes(capacity as f64)
         );
         let advice = match has_store {
@@ -274,24 +270,13 @@ fn check_working_set(old: &CacheSample, new: &CacheSample, findings: &mut Vec<Fi
     } else if has_store && share(ram) < HIT_RATIO_LOW && is_evicting(old.ram_evictions, new.ram_evictions) && nvme > ram
     {
         let why = format!(
-            "{} of chunks are read from NVMe and {} from RAM, which is evicting: the working set is {} the {} of RAM \
+            "{} of chunks are read from NVMe and {} from RAM, which is evicting: the working set exceeds the {} of RAM \
              cache",
             percent(share(nvme)),
             percent(share(ram)),
-            working_set_multiple(share(ram)),
             bytes(new.ram_capacity as f64)
         );
         add_finding(findings, Severity::Info, "ram", why, "If clients wait for the disk, raise --ram-cache.");
-    }
-}
-
-/// Estimates the working set as a multiple of the cache. With uniform access, the hit ratio is the fraction that fits.
-fn working_set_multiple(hits: f64) -> String {
-    let multiple = 1.0 / hits.max(0.001);
-    if multiple > MULTIPLE_MAX {
-        format!("more than {MULTIPLE_MAX:.0} times")
-    } else {
-        format!("about {multiple:.1} times")
     }
 }
 

@@ -20,7 +20,7 @@ pub(super) fn findings(waits: &Waits, seconds: f64, findings: &mut Vec<Finding>)
         let shares =
             causes.iter().map(|wait| format!("{:.0} % for {}", wait.seconds / total * 100.0, wait.description));
         let shares = shares.collect::<Vec<_>>().join(", ");
-        let why = format!("clients of {export} waited {total:.1} s for the source in {seconds:.1} s: {shares}");
+        let why = format!("clients of {export} waited {total:.1} s in {seconds:.1} s: {shares}");
         let mut advice: Vec<_> =
             causes.iter().map(|wait| format!("For {}, use {}.", wait.description, wait.remedy)).collect();
         if !waits.prefetching {

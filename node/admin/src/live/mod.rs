@@ -48,6 +48,7 @@ use super::{
     sizing::Rates,
     waits::{RecentWaits, Waits, WithWaits},
 };
+use crate::savings::Savings;
 
 /// The sampling interval.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -94,9 +95,11 @@ impl Live {
     pub async fn watch(&self) {
         let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        loop {
+        for tick in 0_u64.. {
             ticks.tick().await;
             self.refresh();
+            forebay_server::internal::calls(&self.admin.server).end(None);
+            self.queries.iter().filter(|_| tick.is_multiple_of(60)).for_each(|queries| _ = queries.savings());
         }
     }
 
@@ -222,6 +225,15 @@ async fn handle(State(live): State<Arc<Live>>) -> Response {
     (StatusCode::OK, headers, live.response().await).into_response()
 }
 
+pub(super) async fn handle_savings(State(queries): State<Arc<Queries>>) -> axum::Json<Savings> {
+    axum::Json(savings(&queries).await)
+}
+
+async fn savings(queries: &Queries) -> Savings {
+    let nodes = queries.ask_all(&Query::Savings, PEER_TIMEOUT).await;
+    nodes.into_values().flatten().fold(Savings::default(), Savings::plus)
+}
+
 /// The body of `GET /v1/live`.
 #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct WithClients<T> {
@@ -236,6 +248,8 @@ pub struct WithClients<T> {
     /// Each node's host name, or its address if it does not respond.
     #[serde(default)]
     pub hosts: BTreeMap<u64, String>,
+    #[serde(default)]
+    pub savings: Savings,
 }
 
 impl Live {
@@ -246,15 +260,17 @@ impl Live {
                 clients: Vec::new(),
                 busiest: Rankings::default(),
                 hosts: BTreeMap::new(),
+                savings: Savings::default(),
             };
         };
         let (query, identity) = (RANKINGS, Query::Identity);
-        let (mut view, mut problems, list, rankings, identities) = tokio::join!(
+        let (mut view, mut problems, list, rankings, identities, savings) = tokio::join!(
             self.collect(),
             problems::of_cluster(queries, false),
             clients::list(queries, Some(BUSIEST_SHOWN), PEER_TIMEOUT),
             queries.ask_all(&query, PEER_TIMEOUT),
-            queries.ask_all::<Identity>(&identity, PEER_TIMEOUT)
+            queries.ask_all::<Identity>(&identity, PEER_TIMEOUT),
+            savings(queries)
         );
         // What only the view shows comes from nodes of an earlier release, or concerns budgets.
         let has = |what: &str| problems.iter().any(|problem| problem.finding.what == what);
@@ -268,6 +284,6 @@ impl Live {
         let members = self.admin.cluster.iter().flat_map(|cluster| Members::of(cluster).nodes);
         let mut hosts: BTreeMap<_, _> = members.map(|member| (member.node, member.nfs)).collect();
         hosts.extend(identities.into_iter().filter_map(|(node, identity)| Some((node, identity.ok()?.host))));
-        WithClients { rest: view, clients: list.clients, busiest, hosts }
+        WithClients { rest: view, clients: list.clients, busiest, hosts, savings }
     }
 }

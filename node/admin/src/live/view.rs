@@ -203,7 +203,7 @@ pub struct LiveView {
     pub takes_token: bool,
     /// All nodes, ordered by ID.
     pub nodes: Vec<NodeRow>,
-    /// Bytes per second that all nodes serve. The peer and source tiers count whole chunks.
+    /// Bytes per second that all nodes serve.
     pub served: Tiers<u64>,
     /// The history of `served`.
     pub history: History,

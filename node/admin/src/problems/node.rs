@@ -84,6 +84,11 @@ pub(super) fn add(admin: &Admin, findings: &mut Vec<Finding>) {
         add_finding(findings, Severity::Warning, "duplicate-client", why, advice);
     }
     add_data_servers(admin, findings);
+    if let Some(lines) = forebay_server::internal::calls(&admin.server).audit_losses() {
+        let why = format!("the audit log has dropped {lines} lines, because the log was written too slowly");
+        let advice = "Send the node's standard error to a faster disk or collector, and lift journald's rate limit.";
+        add_finding(findings, Severity::Warning, "audit-lines-dropped", why, advice);
+    }
     if admin.health.is_admin_exposed() && !admin.access.takes_token() {
         let why =
             "the admin port has no token, so any machine that reaches it can change exports and stop nodes".to_owned();

@@ -190,7 +190,7 @@ impl Node for MonitoredNode {
 
     fn figures(&self) -> MetricSample {
         let metrics = &self.server.metrics;
-        let cache = self.network.cache().map(|cache| cache.stats());
+        let served = self.network.served();
         let sources = self.network.sources();
         let budgets = sources.iter().map(|source| source.metered.outlook().0);
         // Only budgets with a limit can run out.
@@ -205,8 +205,8 @@ impl Node for MonitoredNode {
         MetricSample {
             connections: load(metrics.connections.now() as f64),
             sent_bytes: load(metrics.sent_bytes.sum().max(sent_by_interface(&interfaces)) as f64),
-            hits: cache.as_ref().map_or(0.0, |cache| (cache.ram.hits + cache.nvme.hits) as f64),
-            misses: cache.as_ref().map_or(0.0, |cache| cache.misses as f64),
+            hits: (served.total() - served.source) as f64,
+            misses: served.source as f64,
             budget_slope: min(&mut budgets.iter().map(|budget| budget.slope)),
             budget_hours: min(&mut budgets.iter().filter_map(|budget| budget.hours_to_empty)),
             // A departing or quarantined node has no lease, which does not mean that the quorum is lost.

@@ -102,12 +102,16 @@ impl Ownership for ClusterContext {
             if chunk.is_stable
                 && let Some(bytes) = self.search.fetch_nearby(node, chunk.key, chunk.length()).await
             {
-                return OwnerFetch::Data { bytes, is_repeated: self.record_peer_fetch(&chunk.key) };
+                return OwnerFetch::Data { bytes, is_counted: false, is_repeated: self.record_peer_fetch(&chunk.key) };
             }
             match self.want(ctx, chunk, node, counters).await {
                 PeerFetch::Here(bytes) => {
                     self.search.cross_zone.count(node, bytes.len());
-                    return OwnerFetch::Data { bytes, is_repeated: self.record_peer_fetch(&chunk.key) };
+                    return OwnerFetch::Data {
+                        bytes,
+                        is_counted: true,
+                        is_repeated: self.record_peer_fetch(&chunk.key),
+                    };
                 }
                 PeerFetch::Elsewhere => self.coherence().wait_to_retry().await,
                 PeerFetch::Miss | PeerFetch::Gone | PeerFetch::Late => break,

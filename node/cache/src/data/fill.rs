@@ -22,13 +22,12 @@ use futures_util::{
 };
 
 use super::{
-    ChunkTarget, DataCache, Intent, chunk_length,
+    ChunkTarget, DataCache, Intent, Origin, chunk_length,
     fetch_permit::FetchPermit,
     flights::{Fetched, Leader, Reuse},
 };
 use crate::{
     CachedFile,
-    file::ChunkOrigin,
     ownership::{ChunkSpec, OwnerFetch},
     policy::version_of,
 };
@@ -42,7 +41,6 @@ pub(super) struct ToCache {
     /// The size of the file in the key's version.
     size: u64,
     bytes: Bytes,
-    origin: ChunkOrigin,
     placement: Placement,
     /// The fill, which others can join until the data is cached.
     _fill: Option<Leader>,
@@ -61,24 +59,34 @@ impl DataCache {
         let chunk = {
             let state = file.state();
             let is_stable = state.version.is_stable() && state.version_id() == target.key.version;
-            ChunkSpec { id: file.id(), key: target.key_of(run), attributes: state.attributes.clone(), is_stable }
+            ChunkSpec {
+                id: file.id(),
+                key: target.key_of(run),
+                attributes: state.attributes.clone(),
+                is_stable,
+                is_warming: target.fill == Fill::Warm,
+            }
         };
         if version_of(&chunk.attributes) != target.version {
             // The file has changed meanwhile, so the data must not be cached.
             let read = self.read_from_source(ctx, file, chunk.offset(), run.bytes(target.length) as u32).await;
-            return (read.map(|bytes| Fetched { bytes, matches: false, origin: ChunkOrigin::Source }), Vec::new());
+            read.iter().filter(|_| !chunk.is_warming).for_each(|bytes| self.count_source(bytes.len() as u64));
+            return (read.map(|bytes| Fetched { bytes, matches: false, origin: Origin::Source }), Vec::new());
         }
         let (fetched, to_cache) =
             match self.context.ownership.fetch_from_owner(ctx, &chunk, &self.context.counters).await {
                 // No client of this node is waiting for it.
                 OwnerFetch::Data { bytes, .. } if target.intent == Intent::Written => {
-                    (Ok(Fetched { bytes, matches: true, origin: ChunkOrigin::Peer }), Vec::new())
+                    (Ok(Fetched { bytes, matches: true, origin: Origin::Peer }), Vec::new())
                 }
-                OwnerFetch::Data { bytes, is_repeated } => {
+                OwnerFetch::Data { bytes, is_repeated, is_counted } => {
+                    if is_counted && target.intent == Intent::Read {
+                        self.credit.add(bytes.len() as u64);
+                    }
                     let is_hot =
                         || is_repeated && !self.cache.is_partly_pinned(chunk.key.file) && self.cache.has_spare_room();
                     let is_durable = chunk.is_stable && (target.intent == Intent::Pin || is_hot());
-                    self.obtained(&chunk, bytes, ChunkOrigin::Peer, is_durable)
+                    self.obtained(&chunk, bytes, Origin::Peer, is_durable)
                 }
                 OwnerFetch::Mine => match self.fill(ctx, &chunk, Some(file)).await {
                     // The joined fill may have been refused as read-ahead, or denied to another user.
@@ -87,12 +95,6 @@ impl DataCache {
                 },
                 OwnerFetch::Unavailable => self.bypass_owner(ctx, &chunk).await,
             };
-        if let Ok(Fetched { bytes, origin: ChunkOrigin::Peer, .. }) = &fetched
-            && target.intent == Intent::Read
-        {
-            self.context.counters.peer_bytes.increment(bytes.len() as u64);
-            file.state().set_unread_origin(chunk.key.index, ChunkOrigin::Peer);
-        }
         (fetched.map_err(|error| self.attributes.mark_if_stale(file, error)), to_cache)
     }
 
@@ -129,9 +131,9 @@ impl DataCache {
     }
 
     /// The outcome for data of the requested version.
-    fn obtained(&self, chunk: &ChunkSpec, bytes: Bytes, origin: ChunkOrigin, durable: bool) -> Outcome {
+    fn obtained(&self, chunk: &ChunkSpec, bytes: Bytes, origin: Origin, durable: bool) -> Outcome {
         let (key, size, placement) = (chunk.key, chunk.attributes.size, self.placement(durable));
-        let to_cache = ToCache { key, size, bytes: bytes.clone(), origin, placement, _fill: None };
+        let to_cache = ToCache { key, size, bytes: bytes.clone(), placement, _fill: None };
         (Ok(Fetched { bytes, matches: true, origin }), vec![to_cache])
     }
 
@@ -157,7 +159,10 @@ impl DataCache {
             Err(error) => return (Err(error), Vec::new()),
         };
         self.atimes.record_read(chunk.key.file);
-        let (length, size, origin) = (bytes.len() as u64, attributes.size, ChunkOrigin::Source);
+        let (length, size, origin) = (bytes.len() as u64, attributes.size, Origin::Source);
+        if !chunk.is_warming {
+            self.count_source(length);
+        }
         let matches = version_of(&attributes) == version_of(&chunk.attributes) && length == chunk.length();
         let slot = match file.filter(|file| self.context.ownership.is_owner(file.cluster_key())) {
             Some(file) => {
@@ -170,7 +175,6 @@ impl DataCache {
             key,
             size,
             bytes: bytes.clone(),
-            origin,
             placement: self.placement(durable),
             _fill: None,
         };
@@ -192,8 +196,8 @@ impl DataCache {
         let is_only_parts = || key == chunk.key && plan.runs().next().is_none() && self.cache.contains(&key).is_none();
         let (fetched, more) = match plan.assemble(&self.cache, &range).await {
             // A transfer has brought the last part.
-            Ok(Some((it, _))) if is_only_parts() => self.obtained(chunk, it.bytes, it.origin, chunk.is_stable),
-            Ok(Some((fetched, _))) => (Ok(fetched), Vec::new()),
+            Ok(Some(it)) if is_only_parts() => self.obtained(chunk, it.bytes, it.origin, chunk.is_stable),
+            Ok(Some(fetched)) => (Ok(fetched), Vec::new()),
             Ok(None) => Box::pin(self.run_fill(ctx, chunk, file)).await,
             Err(error) => (Err(error), Vec::new()),
         };
@@ -205,7 +209,7 @@ impl DataCache {
         if chunk.is_stable
             && let Some(bytes) = self.context.ownership.fetch_from_any_peer(chunk).await
         {
-            return self.obtained(chunk, bytes, ChunkOrigin::Peer, true);
+            return self.obtained(chunk, bytes, Origin::Peer, true);
         }
         self.read_at_source(ctx, chunk, file, chunk.is_stable).await
     }
@@ -221,19 +225,11 @@ impl DataCache {
         tokio::spawn(trace::propagate(async move {
             // If a joined fill fails for another user, the peer reads from the source with its own user's credentials.
             let ((fetched, to_cache), _) = permit.during(Box::pin(this.fill(&ctx, &chunk, None))).await;
-            to_cache.iter().for_each(|it| this.count_passed(it.origin, it.bytes.len() as u64));
             // The peer may have stopped waiting.
             let _ = reply.send(fetched.map(|fetched| fetched.matches.then_some(fetched.bytes)));
             this.store(to_cache, Fill::Read, permit).await;
         }));
         replied.await.unwrap_or(Err(SourceError::Unavailable))
-    }
-
-    /// Counts bytes that were fetched for a client of another node.
-    pub(super) fn count_passed(&self, origin: ChunkOrigin, bytes: u64) {
-        let counters = &self.context.counters;
-        counters.passed_bytes.increment(bytes);
-        if origin == ChunkOrigin::Source { &counters.source_bytes } else { &counters.peer_bytes }.increment(bytes);
     }
 
     /// A range of a chunk, once the fill in flight that has all of it has ended.

@@ -11,10 +11,8 @@ use forebay_store::{
 };
 use forebay_vfs::SourceError;
 
-use crate::{
-    file::ChunkOrigin,
-    single_flight::{self, Flight, SingleFlight},
-};
+use super::Origin;
+use crate::single_flight::{self, Flight, SingleFlight};
 
 /// The data that was obtained for a chunk, or for some of it.
 #[derive(Clone, Debug)]
@@ -22,7 +20,7 @@ pub(super) struct Fetched {
     pub(super) bytes: Bytes,
     /// The bytes are complete, and of the requested version.
     pub(super) matches: bool,
-    pub(super) origin: ChunkOrigin,
+    pub(super) origin: Origin,
 }
 
 /// A chunk with a mutation epoch: a fetch that began before a mutation is not joined after it.
@@ -96,14 +94,14 @@ impl Plan {
         self.fetches.iter().map(|(run, _)| *run)
     }
 
-    /// Waits for the fetches, and returns a range of the chunk with the number of its bytes that were cached. `None` if
-    /// those have been evicted, or if the pieces would be of different versions.
+    /// Waits for the fetches, and returns a range of the chunk. `None` if its cached blocks have been evicted, or if the
+    /// pieces would be of different versions.
     pub(super) async fn assemble(
         &self,
         cache: &Arc<Cache>,
         range: &Range<u64>,
-    ) -> Result<Option<(Fetched, u64)>, SourceError> {
-        let (mut pieces, mut at, mut cached) = (Vec::new(), range.start, 0);
+    ) -> Result<Option<Fetched>, SourceError> {
+        let (mut pieces, mut at) = (Vec::new(), range.start);
         let (mut origin, mut matches) = (None, true);
         while at < range.end {
             let ranges = self.fetches.iter().map(|(run, flight)| (run.range(range.end), *run, flight));
@@ -113,7 +111,7 @@ impl Plan {
                     if !fetched.matches && wanted != *range {
                         return Ok(None);
                     }
-                    origin = origin.filter(|origin| *origin == ChunkOrigin::Source).or(Some(fetched.origin));
+                    origin = origin.filter(|origin| *origin == Origin::Source).or(Some(fetched.origin));
                     (matches, at) = (fetched.matches, wanted.end);
                     parts::cut(&fetched.bytes, run, &wanted)
                 }
@@ -121,14 +119,14 @@ impl Plan {
                     let next = ranges.map(|it| it.0.start).filter(|start| *start > at).min();
                     let wanted = at..next.unwrap_or(range.end);
                     let Some((bytes, _)) = read_cached(cache, &self.chunk, &wanted).await else { return Ok(None) };
-                    (cached, at) = (cached + bytes.len() as u64, wanted.end);
+                    at = wanted.end;
                     bytes
                 }
             };
             pieces.push(piece);
         }
-        let origin = origin.unwrap_or(ChunkOrigin::Source);
-        Ok(Some((Fetched { bytes: parts::concatenate(pieces), matches, origin }, cached)))
+        let origin = origin.unwrap_or(Origin::Ram);
+        Ok(Some(Fetched { bytes: parts::concatenate(pieces), matches, origin }))
     }
 }
 

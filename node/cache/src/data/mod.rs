@@ -7,6 +7,7 @@ mod fill;
 mod flights;
 mod open;
 mod prefetch;
+mod served;
 mod small_reads;
 
 use std::{
@@ -31,14 +32,15 @@ use self::{
     atime::AtimeTracker,
     fetch_permit::FetchPermit,
     flights::{Flights, Plan, Reuse},
+    served::Credit,
     small_reads::Touches,
 };
-pub(crate) use self::{prefetch::Guess, small_reads::PART_MAX};
+pub(crate) use self::{prefetch::Guess, served::Origin, small_reads::PART_MAX};
 use crate::{
     CHUNK, WaitCause,
     attributes::AttributeCache,
     context::Context,
-    file::{CachedFile, ChunkOrigin, Freshness, ReplyOrigin, RequestStamp, Validated},
+    file::{CachedFile, Freshness, ReplyOrigin, RequestStamp, Validated},
     for_client,
     freshness::Operation,
     policy::{SMALL_FILE_MAX, version_of},
@@ -108,7 +110,7 @@ impl ChunkTarget {
 /// Why a chunk is fetched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Intent {
-    /// For a client. Only such bytes count as served.
+    /// For a client.
     Read,
     /// For a file that a client has written. A full store admits the chunk like one that was read once.
     Written,
@@ -138,6 +140,7 @@ pub(crate) struct DataCache {
     piggybacks: SingleFlight<u128, ()>,
     atimes: AtimeTracker,
     touches: Touches,
+    credit: Credit,
     /// The bytes of small files that are being prefetched.
     guessing: Arc<AtomicU64>,
     /// This export's part of the node's memory for chunks in flight.
@@ -167,6 +170,7 @@ impl DataCache {
             atimes: AtimeTracker::new(url),
             guessing: Arc::default(),
             touches: Touches::new(ram),
+            credit: Credit::default(),
             memory,
             readahead_limit: readahead_limit(ram),
         }
@@ -210,27 +214,12 @@ impl DataCache {
             }
         }
         if has_unread {
-            self.count_ram(file, (chunk.index, length), &range);
-        } else {
-            self.context.counters.ram_bytes.increment(end - offset);
+            self.take_unread(file, (chunk.index, length), Blocks::covering(&range));
         }
+        self.count_sent(Origin::Ram, end - offset);
         self.cache.note_sent(&key, &part);
         self.cache.note_served(part.len() as u64);
         Some((part, end == size))
-    }
-
-    /// Counts a range of a chunk that is served from RAM. The first read of prefetched blocks counts for their origin.
-    fn count_ram(&self, file: &CachedFile, chunk: (u32, u64), range: &Range<u64>) {
-        match self.take_unread(file, chunk, Blocks::covering(range)) {
-            Some(origin) => self.count_fetched(origin, range.end - range.start),
-            None => self.context.counters.ram_bytes.increment(range.end - range.start),
-        }
-    }
-
-    fn count_fetched(&self, origin: ChunkOrigin, bytes: u64) {
-        if origin == ChunkOrigin::Source {
-            self.context.counters.source_bytes.increment(bytes);
-        }
     }
 
     /// A small file's data for a peer, if it is in RAM. A prefetch does not count as a read of it.
@@ -239,9 +228,7 @@ impl DataCache {
             Fill::Guess => self.cache.peek(&chunk_key(file, version_id, 0)?).filter(|it| it.len() as u64 == size)?,
             _ => self.whole_in_ram(file, version_id, 0, size)?,
         };
-        if let Some(origin) = self.take_unread(file, (0, size), Blocks::ALL) {
-            self.count_passed(origin, size);
-        }
+        self.count_sent(Origin::Peer, size);
         Some(data)
     }
 
@@ -364,13 +351,8 @@ impl DataCache {
             return Ok(part);
         }
         if let Some((part, tier)) = flights::read_cached(&self.cache, &target.key, &range).await {
-            match tier {
-                Tier::Ram => self.count_ram(file, chunk, &range),
-                Tier::Nvme => {
-                    self.take_unread(file, chunk, blocks);
-                    self.context.counters.nvme_bytes.increment(part.len() as u64);
-                }
-            }
+            self.take_unread(file, chunk, blocks);
+            self.count_sent(if tier == Tier::Ram { Origin::Ram } else { Origin::Nvme }, part.len() as u64);
             return Ok(part);
         }
         if is_churning(file, &target, &range) {
@@ -412,10 +394,9 @@ impl DataCache {
             }
             let assembled = tokio::time::timeout(READ_WAIT, plan.assemble(&self.cache, range)).await;
             match assembled.map_err(|_| SourceError::Unavailable)? {
-                Ok(Some((fetched, cached))) => {
+                Ok(Some(fetched)) => {
                     plan.runs().for_each(|run| self.cache.note_read(&target.key_of(run)));
-                    self.context.counters.ram_bytes.increment(cached);
-                    self.count_fetched(fetched.origin, fetched.bytes.len() as u64 - cached);
+                    self.count_sent(fetched.origin, fetched.bytes.len() as u64);
                     return Ok(Some(fetched.bytes));
                 }
                 // A joined fetch may have been refused as read-ahead, or denied to another user.
@@ -435,8 +416,12 @@ impl DataCache {
         range: Range<u64>,
     ) -> Result<Bytes, SourceError> {
         let count = u32::try_from(range.end - range.start).unwrap_or(u32::MAX);
-        let bytes = self.read_from_source(&for_client(user), file, index * CHUNK + range.start, count).await?;
-        self.count_fetched(ChunkOrigin::Source, bytes.len() as u64);
+        let began = Instant::now();
+        let read = self.read_from_source(&for_client(user), file, index * CHUNK + range.start, count).await;
+        self.context.waits.record(WaitCause::Data, began);
+        let bytes = read?;
+        self.count_source(bytes.len() as u64);
+        self.count_sent(Origin::Source, bytes.len() as u64);
         self.cache.note_bypassed(bytes.len() as u64);
         Ok(bytes)
     }
@@ -529,7 +514,7 @@ impl DataCache {
         let ctx = if intent == Intent::Written { crate::speculative(user) } else { for_client(user) };
         let plan = self.fetch(&ctx, file, (target, target.all()), Reuse::Nothing, guard);
         let fetched = plan.assemble(&self.cache, &(0..target.length)).await?;
-        Ok(WarmChunk::Fetched(fetched.map_or(0, |(fetched, _)| fetched.bytes.len() as u64)))
+        Ok(WarmChunk::Fetched(fetched.map_or(0, |fetched| fetched.bytes.len() as u64)))
     }
 
     /// The key for data that arrived with `attributes`, and whether it belongs on NVMe; `None` unless it is all of the
@@ -592,18 +577,20 @@ impl DataCache {
     ) {
         self.atimes.record_read(file.key());
         let length = data.bytes.len() as u64;
+        let is_from_owner = matches!(stamp.origin, ReplyOrigin::Owner { .. });
+        let is_from_source = !is_from_owner && !self.context.ownership.take_found(file.key());
+        match fill {
+            Fill::Warm => {}
+            _ if is_from_owner => self.credit.add(length),
+            _ if is_from_source => self.count_source(length),
+            _ => {}
+        }
         if length != attributes.size || length > CHUNK {
             return;
         }
         if let Some((key, durable)) = self.cache_slot(file, attributes, stamp, 0, length) {
-            file.state().set_unread(0);
-            if matches!(stamp.origin, ReplyOrigin::Owner { .. }) {
-                let origin = if fill == Fill::Guess { ChunkOrigin::PeerGuess } else { ChunkOrigin::Peer };
-                file.state().set_unread_origin(0, origin);
-                self.context.counters.peer_bytes.increment(length);
-            } else if self.context.ownership.take_found(file.key()) {
-                file.state().set_unread_origin(0, ChunkOrigin::Peer);
-                self.context.counters.peer_bytes.increment(length);
+            if is_from_owner && fill == Fill::Guess {
+                file.state().set_unread(0);
             }
             self.insert_chunk(key, data.bytes.clone(), self.placement(durable), fill).await;
         }

@@ -21,11 +21,11 @@ use forebay_vfs::Credentials;
 use super::{ChunkTarget, DataCache, PART_MAX, by_chunk, flights::Reuse};
 use crate::{
     CHUNK,
-    file::{CachedFile, ChunkOrigin},
+    file::CachedFile,
     policy::SMALL_FILE_MAX,
     prefetch::{
         footprint::Ranges,
-        ledger::{Cost, Item, Mechanism, data_cost, waste_limit},
+        ledger::{AROUND_MISS_MAX, Cost, Item, Mechanism, data_cost, waste_limit},
         readahead::{Ahead, Basis, Extent, WINDOW_MIN},
     },
     speculative,
@@ -33,6 +33,8 @@ use crate::{
 
 /// A run that may go on is read ahead by at most what is spare in this many round trips.
 const HOPED_ROUND_TRIPS: u64 = 4;
+/// A header and an index are no scattered reads.
+const SCATTERED_MIN: u64 = 3;
 /// A chunk on NVMe is moved to RAM ahead of a reader who is expected to read this much of it.
 const PROMOTED_MIN: u64 = CHUNK / 4;
 
@@ -120,6 +122,26 @@ impl DataCache {
         let count = if is_half_cached { CHUNK / BLOCK } else { load.spare / BLOCK };
         let around = self.lacking(target, target.all()).nearest(missed, count);
         self.speculate(user, file, (target, around), Speculation::guess(Mechanism::AroundMiss));
+        if held.is_empty() {
+            self.on_cold_chunk(user, file, load.spare);
+        }
+    }
+
+    /// Guesses that scattered reads go on, once their round trips could have brought a good part of their file.
+    fn on_cold_chunk(self: &Arc<Self>, user: &Credentials, file: &Arc<CachedFile>, spare: u64) {
+        let (size, misses) = {
+            let mut state = file.state();
+            (state.attributes.size, state.cold_mut().reads.on_cold_chunk())
+        };
+        if misses < SCATTERED_MIN || size > (HOPED_ROUND_TRIPS * misses).saturating_mul(spare).min(AROUND_MISS_MAX) {
+            return;
+        }
+        for target in (0..size.div_ceil(CHUNK)).map_while(|index| self.target(file, index)) {
+            let lacking = self.lacking(&target, target.all());
+            if !self.speculate(user, file, (&target, lacking), Speculation::guess(Mechanism::AroundMiss)) {
+                return;
+            }
+        }
     }
 
     /// The memory for data that no reader waits for, if there is any.
@@ -269,22 +291,16 @@ impl DataCache {
         }
     }
 
-    /// Records a read of blocks in the chunk with this index and length. Returns their origin if it is the first read of
-    /// some that were prefetched.
-    pub(super) fn take_unread(
-        &self,
-        file: &CachedFile,
-        (index, length): (u32, u64),
-        read: Blocks,
-    ) -> Option<ChunkOrigin> {
-        let (taken, ledger) = (file.state().take_unread_blocks(index, read), &self.context.ledger);
-        for it in &taken {
-            if it.origin == ChunkOrigin::PeerGuess {
-                self.report_first_read(file);
+    /// Records a read of blocks in the chunk with this index and length.
+    pub(super) fn take_unread(&self, file: &CachedFile, (index, length): (u32, u64), read: Blocks) {
+        let taken = file.state().take_unread_blocks(index, read);
+        for it in taken {
+            let item = Item::Chunk(file.key().into(), it.index);
+            match it.mechanism {
+                Some(mechanism) => self.context.ledger.record_read(item, mechanism, it.blocks.bytes(length)),
+                None => self.report_first_read(file),
             }
-            ledger.record_read(Item::Chunk(file.key().into(), it.index), it.mechanism, it.blocks.bytes(length));
         }
-        taken.first().map(|it| it.origin)
     }
 
     /// Records that blocks are fetched for a client, so that any prefetch of them was in vain.

@@ -15,7 +15,7 @@ use forebay_store::ChunkKey;
 use forebay_vfs::{Credentials, SourceError};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{ChunkTarget, DataCache};
+use super::{ChunkTarget, DataCache, Origin};
 use crate::{CHUNK, WaitCause, file::CachedFile, ownership::PartFetch};
 
 /// The longest read that counts as small.
@@ -64,7 +64,7 @@ impl DataCache {
 
     pub(super) async fn part_from_store(&self, target: &ChunkTarget, range: &Range<u64>) -> Option<Bytes> {
         let part = self.cache.get_part(&target.key, range.start as usize..range.end as usize).await?;
-        self.context.counters.nvme_bytes.increment(part.len() as u64);
+        self.count_sent(Origin::Nvme, part.len() as u64);
         Some(part)
     }
 
@@ -76,16 +76,16 @@ impl DataCache {
         (target, range): (&ChunkTarget, &Range<u64>),
     ) -> Option<Result<Bytes, SourceError>> {
         let (counters, began) = (&self.context.counters, Instant::now());
-        let part =
-            match self.context.ownership.fetch_part(target.key, range.start as u32..range.end as u32, counters).await {
-                PartFetch::Data(part) => {
-                    counters.peer_bytes.increment(part.len() as u64);
-                    Ok(part)
-                }
-                PartFetch::Unavailable => self.read_uncached(user, file, target.key.index.into(), range.clone()).await,
-                PartFetch::Miss => return None,
-            };
-        self.context.waits.record(WaitCause::Data, began);
-        Some(part)
+        match self.context.ownership.fetch_part(target.key, range.start as u32..range.end as u32, counters).await {
+            PartFetch::Data(part) => {
+                self.context.waits.record(WaitCause::Data, began);
+                self.count_sent(Origin::Peer, part.len() as u64);
+                Some(Ok(part))
+            }
+            PartFetch::Unavailable => {
+                Some(self.read_uncached(user, file, target.key.index.into(), range.clone()).await)
+            }
+            PartFetch::Miss => None,
+        }
     }
 }

@@ -9,25 +9,13 @@ use crate::{policy::is_stable, prefetch::ledger::Mechanism};
 /// The maximum number of prefetched, unread chunks and parts tracked for one file. Reads of older ones count as hits.
 const UNREAD_MAX: usize = 256;
 
-/// Where a chunk came from.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ChunkOrigin {
-    /// Its bytes count as served when they are read.
-    Source,
-    /// Its bytes count as served on arrival, because the peer counts whole chunks too.
-    Peer,
-    /// As `Peer`, for a small file that was prefetched. Its owner must learn of the first read.
-    PeerGuess,
-}
-
 /// Blocks that were fetched before their first read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Unread {
     /// Of the chunk or part that they came with.
     pub(crate) index: u32,
     pub(crate) blocks: Blocks,
-    pub(crate) origin: ChunkOrigin,
-    /// `None` for a small file, which counts as read at its first read.
+    /// `None` for a small file that was prefetched from its owner, which must learn of the first read.
     pub(crate) mechanism: Option<Mechanism>,
     /// Some of the other blocks have been read.
     is_begun: bool,
@@ -71,7 +59,7 @@ impl FileState {
         if unread.len() == UNREAD_MAX {
             unread.remove(0);
         }
-        unread.push(Unread { index, blocks, origin: ChunkOrigin::Source, mechanism, is_begun: false });
+        unread.push(Unread { index, blocks, mechanism, is_begun: false });
     }
 
     /// Whether a chunk or part is being prefetched, or has been, and no client has asked for any of it yet.
@@ -82,12 +70,6 @@ impl FileState {
     /// Whether any block is marked as unread.
     pub(crate) fn has_unread(&self) -> bool {
         !self.unread().is_empty()
-    }
-
-    /// Records the origin of a chunk or part, if it is marked as unread.
-    pub(crate) fn set_unread_origin(&mut self, index: u32, origin: ChunkOrigin) {
-        let unread = self.cold.iter_mut().flat_map(|cold| &mut cold.unread);
-        unread.filter(|it| it.index == index).for_each(|it| it.origin = origin);
     }
 
     /// Clears a chunk's unread mark and returns whether it was set.

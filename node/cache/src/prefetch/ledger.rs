@@ -29,6 +29,8 @@ const REWARD: u32 = 4;
 
 /// The data that each mechanism may have outstanding or wasted at a stretch.
 const ALLOWANCE_MAX: u64 = 64 << 20;
+/// That for the data around misses, which clients read only later and in small part.
+pub(crate) const AROUND_MISS_MAX: u64 = 4 * ALLOWANCE_MAX;
 /// It is also no more than the source has to spare in this many round trips, down to the minimum.
 const WASTE_ROUND_TRIPS: u64 = 48;
 /// Below this the allowances shrink with the square of the capacity, down to the minimum. Waste evicts a larger share of a
@@ -187,8 +189,10 @@ impl Ledger {
             }
         });
         let share = (capacity as f64 / FULL_ALLOWANCE_CAPACITY as f64).min(1.0).powi(2);
-        let max = ((ALLOWANCE_MAX as f64 * share) as u64).max(ALLOWANCE_MIN);
-        let allowances = [Allowance::new(max, Instant::now()); LABELS.len()];
+        let allowances = std::array::from_fn(|index| {
+            let max = if index == Mechanism::AroundMiss as usize { AROUND_MISS_MAX } else { ALLOWANCE_MAX };
+            Allowance::new(((max as f64 * share) as u64).max(ALLOWANCE_MIN), Instant::now())
+        });
         let accounts = Accounts {
             outstanding: HashMap::new(),
             credit: CREDIT_MAX,
@@ -241,12 +245,10 @@ impl Ledger {
     }
 
     /// Records the first read of `bytes` of a chunk or part, which repays only those.
-    pub(crate) fn record_read(&self, item: Item, mechanism: Option<Mechanism>, bytes: u64) {
-        if let Some(mechanism) = mechanism {
-            let mut accounts = self.accounts.lock();
-            self.take_used(&mut accounts, item);
-            accounts.repay(mechanism, bytes);
-        }
+    pub(crate) fn record_read(&self, item: Item, mechanism: Mechanism, bytes: u64) {
+        let mut accounts = self.accounts.lock();
+        self.take_used(&mut accounts, item);
+        accounts.repay(mechanism, bytes);
     }
 
     fn take_used(&self, accounts: &mut Accounts, item: Item) -> Option<Outstanding> {

@@ -77,6 +77,8 @@ pub struct ReadStreams {
     /// The most recently used is last.
     streams: Vec<Stream>,
     read: Ranges,
+    /// The chunks in which reads outside streams have missed.
+    scattered: u64,
     last_read: Option<Instant>,
 }
 
@@ -104,7 +106,7 @@ impl ReadStreams {
     /// Records the time of the next read. After a long pause that read is another job's, and continues no stream.
     pub(crate) fn begin_read(&mut self, now: Instant) {
         if self.last_read.replace(now).is_some_and(|last| now.saturating_duration_since(last) >= STREAM_TIMEOUT) {
-            (self.streams, self.read) = Default::default();
+            (self.streams, self.read, self.scattered) = Default::default();
         }
     }
 
@@ -139,6 +141,12 @@ impl ReadStreams {
     /// Whether the latest read belongs to a sequential or a strided reader.
     pub(crate) fn is_streaming(&self) -> bool {
         self.is_strided() || self.streams.last().is_some_and(|stream| stream.has_several_reads && stream.bytes > BLOCK)
+    }
+
+    /// Records that the latest read is the first to miss in its chunk. Returns how many scattered reads have done so.
+    pub(crate) fn on_cold_chunk(&mut self) -> u64 {
+        self.scattered += u64::from(!self.is_streaming());
+        self.scattered
     }
 
     pub(crate) fn is_strided(&self) -> bool {

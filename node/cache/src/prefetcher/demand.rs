@@ -79,8 +79,11 @@ impl Prefetcher {
             missing = self.lacks(user, file, needs);
         }
         let began = Instant::now();
-        // The data cache measures the waits of READs for data.
-        let cause = self.cause(file, missing).filter(|cause| *cause != WaitCause::Data || needs.has(Needs::ACCESS));
+        // An open may wait although it lacks nothing that can be prefetched. The data cache measures waits for data.
+        let cause = self
+            .cause(file, missing)
+            .or_else(|| self.cause(file, needs - Needs::DATA).filter(|_| needs.has(Needs::FRESH)));
+        let cause = cause.filter(|cause| *cause != WaitCause::Data || needs.has(Needs::ACCESS));
         self.on_demand(user, file, None, needs, missing);
         if joins {
             self.join(self.fetching.get(&file.key())).await;
@@ -100,7 +103,7 @@ impl Prefetcher {
         user: &Credentials,
         (dir, name): (&Arc<CachedFile>, &[u8]),
         needs: Needs,
-        lookup: Pin<&mut impl Future<Output = Result<T, SourceError>>>,
+        mut lookup: Pin<&mut impl Future<Output = Result<T, SourceError>>>,
         object: fn(&T) -> &Arc<CachedFile>,
     ) -> Result<T, SourceError> {
         let (began, parent) = (Instant::now(), Some(&**dir));
@@ -141,7 +144,13 @@ impl Prefetcher {
             CachedName::Uncached => self.on_name_miss(user, dir),
             CachedName::Positive(_) | CachedName::Negative => {}
         }
-        let found = lookup.await;
+        let found = match std::future::poll_fn(|cx| Poll::Ready(lookup.as_mut().poll(cx))).await {
+            Poll::Ready(found) => found,
+            Poll::Pending => {
+                cause = cause.or(Some(if needs.has(Needs::FRESH) { WaitCause::Open } else { WaitCause::Expired }));
+                lookup.await
+            }
+        };
         dir.marks.add_use(SEARCH);
         match (&found, cached) {
             (Ok(found), CachedName::Uncached) => {

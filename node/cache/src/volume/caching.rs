@@ -25,6 +25,10 @@ impl CachingVolume for CachedVolume {
         Arc::new(Self(self.0.view(client)))
     }
 
+    fn record_wait(&self, wait: forebay_vfs::internal::ServerWait, time: std::time::Duration) {
+        self.0.context.waits.add(wait.into(), time);
+    }
+
     fn is_source_down(&self) -> bool {
         self.0.remote().health() == Health::Down
     }

@@ -157,7 +157,7 @@ async fn pass(
         let source = after.source - before.source;
         from_source += source;
         println!(
-            "  node {:<18} RAM {:>6.0} MiB   NVMe {:>5.0} MiB   other nodes {:>5.0} MiB   source {:>5.0} MiB",
+            "  node {:<18} RAM {:>6.0} MiB   NVMe {:>5.0} MiB   to other nodes {:>5.0} MiB   source {:>5.0} MiB",
             node.nfs.to_string(),
             mib(after.ram - before.ram),
             mib(after.nvme - before.nvme),

@@ -29,7 +29,7 @@ pub(super) struct Served {
     pub ram: f64,
     pub nvme: f64,
     pub source: f64,
-    /// From other nodes of the cluster.
+    /// To the clients of other nodes.
     pub peer: f64,
     /// Calls to the source.
     pub calls: f64,

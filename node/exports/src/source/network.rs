@@ -451,6 +451,11 @@ impl RemoteSources {
         self.sources.read().clone()
     }
 
+    /// Unstable. The bytes that all cached exports have served.
+    pub fn served(&self) -> forebay_cache::tiers::Tiers<u64> {
+        self.sources.read().iter().fold(Default::default(), |sum, source| source.cached.counters().served().plus(sum))
+    }
+
     pub fn cache(&self) -> Option<&Arc<Cache>> {
         self.cache.as_ref()
     }

@@ -92,9 +92,9 @@ impl NameTable {
         is_due
     }
 
-    /// Takes no lock if the file has this name already.
-    pub(crate) fn add(&self, key: NameKey, parent: impl FnOnce() -> Parent, name: &[u8]) {
-        let (slot, hash) = (self.slot(key), xxh3_64(name));
+    /// Takes no lock if the file has this name already, in the directory with this handle.
+    pub(crate) fn add(&self, key: NameKey, (directory, parent): (&[u8], impl FnOnce() -> Parent), name: &[u8]) {
+        let (slot, hash) = (self.slot(key), xxh3_64(name) ^ xxh3_64(directory));
         let is_same_file = slot.key.load(Ordering::Relaxed) == key.0;
         if is_same_file && slot.hash.load(Ordering::Relaxed) == hash {
             return;
@@ -139,13 +139,19 @@ impl NameTable {
         directory
     }
 
+    /// The known names that lead to a file, the outermost first, and whether they begin in the export's root.
+    pub(crate) fn names(&self, key: NameKey) -> (Vec<Box<[u8]>>, bool) {
+        let mut names = Vec::new();
+        let is_complete = self.ascend(key, |name, _| names.push(name.into()));
+        names.reverse();
+        (names, is_complete)
+    }
+
     /// The path as clients see it, with `…` for unknown directories. `None` if the file's own name is unknown.
     pub(crate) fn path(&self, export: &str, key: NameKey) -> Option<String> {
-        let mut names = Vec::new();
-        let is_complete = self.ascend(key, |name, _| names.push(String::from_utf8_lossy(name).into_owned()));
-        names.reverse();
+        let (names, is_complete) = self.names(key);
         let (export, gap) = (export.trim_end_matches('/'), if is_complete { "" } else { "…/" });
-        (!names.is_empty()).then(|| format!("{export}/{gap}{}", names.join("/")))
+        (!names.is_empty()).then(|| format!("{export}/{gap}{}", String::from_utf8_lossy(&names.join(&b'/'))))
     }
 }
 
@@ -154,7 +160,11 @@ mod tests {
     use super::*;
 
     fn add(table: &NameTable, key: u64, parent: u64, name: &str) {
-        table.add(NameKey(key), || Parent { key: NameKey(parent), is_root: parent == 1 }, name.as_bytes());
+        table.add(
+            NameKey(key),
+            (&parent.to_le_bytes(), || Parent { key: NameKey(parent), is_root: parent == 1 }),
+            name.as_bytes(),
+        );
     }
 
     #[test]

@@ -76,7 +76,7 @@ impl ExportObject {
     fn note_name(&self, handle: &[u8], name: &[u8]) {
         if let Some(names) = self.export.names.get() {
             let parent = || Parent { key: self.key().into(), is_root: self.file.is_root() };
-            names.add(StateKey::of(self.fsid, handle).into(), parent, name);
+            names.add(StateKey::of(self.fsid, handle).into(), (self.file.handle_bytes(), parent), name);
         }
     }
 
@@ -389,6 +389,10 @@ impl ExportObject {
         let needs_pin = |file: &dyn Object| needs_pin(target.key_of(file));
         let (from, to) = (NameIn { directory: &self.file, name: old }, NameIn { directory: &target.file, name: new });
         let renamed = self.volume().rename(&target.credentials(caller), from, to, &needs_pin).await?;
+        // This records the new name, which the client has no reason to look up.
+        if target.lookup_now(caller, new).is_none() && self.export.guards.is_audited {
+            let _ = Box::pin(target.lookup(caller, new)).await;
+        }
         Ok((change_info(&renamed.from), change_info(&renamed.to), target.to_pin(renamed.replaced)))
     }
 

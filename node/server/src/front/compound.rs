@@ -29,6 +29,7 @@ use super::{
 pub use crate::compat::compound::*;
 use crate::traffic::Usage;
 use crate::{
+    calls::subject::Subject,
     connection_load::Admission,
     encryption::suffix_matches,
     files::Caller,
@@ -341,6 +342,11 @@ impl Execution<'_> {
             // Arguments and results are used by reference. They are large, and moving them costs more than most
             // operations.
             let decoded = Op::decode_arguments(number, &mut self.reader);
+            if self.cx.is_traced
+                && let Ok(op) = &decoded
+            {
+                self.cx.observe(Subject::of_operation(op));
+            }
             let proceed = match &decoded {
                 Err(_) => return self.end(&OpReply::failed(number, Status::BadXdr)),
                 Ok(Op::Sequence(args)) if first => match self.sequence_now(args) {
@@ -381,7 +387,13 @@ impl Execution<'_> {
                 let is_wrapped =
                     !self.relay.can_splice() || matches!(self.cx.caller.credential, Credential::Vouched(_));
                 self.cx.may_pipe = self.cx.last && !is_cached && !is_wrapped;
-                Ok(dispatch::run(&mut self.cx, op).await)
+                let began = dispatch::waits_through_outages(&op).then(std::time::Instant::now);
+                if began.is_some() && !self.cx.is_traced {
+                    self.cx.observe(Subject::of_operation(&op));
+                }
+                let reply = dispatch::run(&mut self.cx, op).await;
+                began.into_iter().for_each(|began| self.cx.record_mutation(began.elapsed()));
+                Ok(reply)
             }
         }
     }
@@ -403,7 +415,9 @@ impl Execution<'_> {
             }
             self.results = self.cx.server.memory.count_results(self.reply.writer.len());
         }
+        self.cx.observe_status(status);
         if self.cx.last || status != Status::Ok {
+            self.cx.end_observation();
             self.cx.record_usage(self.cx.minor_version, std::mem::take(&mut self.usage), (self.duration, status));
         }
         status == Status::Ok

@@ -32,6 +32,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 #[doc(hidden)]
 pub use crate::compat::nfs3::*;
 use crate::{
+    calls::subject::{Change, Subject},
     connection_load::{Admission, ConnectionLoad},
     encryption::TlsIdentity,
     files::Caller,
@@ -179,8 +180,17 @@ async fn run(mut cx: Context<'_>, xid: u32, request: Request) -> Option<Encoded>
                 cx.began = std::time::Instant::now();
             }
             let (mut watch, operation) = (Stopwatch::started(cx.began), operation(&call));
+            let is_mutation = is_mutation(&call) || operation == Some(OpNumber::Commit);
+            if let Some(operation) = operation.filter(|_| is_mutation || cx.is_traced) {
+                cx.observe(Subject::of_procedure(operation.name(), &call));
+            }
             let (reply, status) = run_with_retries(&mut cx, &call).await?;
             let elapsed = watch.lap();
+            if is_mutation {
+                cx.record_mutation(elapsed);
+            }
+            cx.observe_status(status);
+            cx.end_observation();
             if let Some(operation) = operation {
                 cx.server.metrics.operation(operation as u32, status, elapsed, || cx.origin());
                 trace::record_span(elapsed, status != Status::Ok, || (operation.name().to_owned(), Vec::new()));
@@ -219,20 +229,14 @@ fn operation(call: &Call) -> Option<OpNumber> {
     })
 }
 
+fn is_mutation(call: &Call) -> bool {
+    use OpNumber::{Create, Link, Remove, Rename, SetAttr, Write};
+    matches!(operation(call), Some(SetAttr | Write | Create | Remove | Rename | Link))
+}
+
 /// Runs [`procedure`], and retries it after DELAY for up to [`RETRY_TIMEOUT`]. `None` means close the connection.
 async fn run_with_retries(cx: &mut Context<'_>, call: &Call) -> Option<(Reply, Status)> {
-    let began = cx.began;
-    let is_mutation = matches!(
-        operation(call),
-        Some(
-            OpNumber::SetAttr
-                | OpNumber::Write
-                | OpNumber::Create
-                | OpNumber::Remove
-                | OpNumber::Rename
-                | OpNumber::Link
-        )
-    );
+    let (began, is_mutation) = (cx.began, is_mutation(call));
     loop {
         let permit = is_mutation.then(|| admission::permit(cx));
         let (reply, status) = {
@@ -251,9 +255,12 @@ async fn run_with_retries(cx: &mut Context<'_>, call: &Call) -> Option<(Reply, S
 /// As [`run_with_retries`], for NFSACL.
 async fn run_acl(cx: &mut Context<'_>, call: &nfs3::acl::Call) -> Option<nfs3::acl::Reply> {
     let (began, is_mutation) = (cx.began, matches!(call, nfs3::acl::Call::SetAcl(_)));
+    cx.observe(if is_mutation { Subject::new("SETACL").changing(Change::Permissions) } else { Subject::new("GETACL") });
     loop {
         let (reply, status) = admission::permit(cx).scope(acl::run(cx, call)).await;
         if let Next::Reply = after_attempt(cx, (is_mutation, status), began).await? {
+            cx.observe_status(status);
+            cx.end_observation();
             return Some(reply);
         }
     }

@@ -23,6 +23,9 @@ pub async fn resolve_as(cx: &mut Context<'_>, handle: &FileHandle, is_mutation: 
     let node = cx.server.namespace.resolve_for_client(handle.as_bytes(), cx.caller).await?;
     check_export(cx, &node)?;
     cx.set_current(node.clone());
+    if let Node::File(file) = &node {
+        cx.observe_object(file);
+    }
     admission::admit(cx, is_mutation).await?;
     Ok(node)
 }

@@ -134,7 +134,10 @@ async fn read_as_data_server(cx: &Context<'_>, node: ExportObject, args: &ReadAr
 pub async fn read(cx: &mut Context<'_>, args: &ReadArgs) -> Outcome<ReadOk, Option<Fattr>> {
     if let Some(node) = cx.server.namespace.resolve_capability(args.file.as_bytes(), cx.caller).await {
         let read = match node {
-            Ok(node) => read_as_data_server(cx, node, args).await,
+            Ok(node) => {
+                cx.observe_object(&node);
+                read_as_data_server(cx, node, args).await
+            }
             Err(status) => Err(status),
         };
         return read.map_err(|status| failed(status, None));

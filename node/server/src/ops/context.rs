@@ -90,6 +90,9 @@ pub struct Context<'a> {
     pub(crate) admission: Option<Admission<'a>>,
     /// The registration of an NFSv3 procedure that mutates.
     pub(crate) mutation: Option<InFlight<'a>>,
+    /// Some trace may want the call.
+    pub(crate) is_traced: bool,
+    pub(super) observation: Option<Box<super::observation::Observation>>,
     current: Option<Node>,
     current_stateid: Option<Stateid>,
     saved: Option<(Node, Option<Stateid>)>,
@@ -119,6 +122,8 @@ impl<'a> Context<'a> {
             term: server.mutations.lease.term(),
             admission: None,
             mutation: None,
+            is_traced: server.calls.is_traced(caller),
+            observation: None,
             current,
             current_stateid,
             saved,

@@ -7,15 +7,21 @@ use super::{Context, authorize, break_delegation, failover_replay::NonIdempotent
 use crate::files::{ExportObject, names};
 
 pub async fn run(cx: &Context<'_>, name: &[u8], how: &CreateHow) -> Result<ExportObject, Status> {
-    create(cx, name, how).await.map(|(node, _)| node)
+    find_or_create(cx, name, how).await.map(|found| found.node)
 }
 
 /// As [`run`]. Also returns the directory's change info.
 pub(crate) async fn create(
-    cx: &Context<'_>,
+    cx: &mut Context<'_>,
     name: &[u8],
     how: &CreateHow,
 ) -> Result<(ExportObject, ChangeInfo), Status> {
+    let found = find_or_create(cx, name, how).await?;
+    cx.observe_creation(found.created, found.truncate);
+    Ok((found.node, found.change))
+}
+
+async fn find_or_create(cx: &Context<'_>, name: &[u8], how: &CreateHow) -> Result<open::Found, Status> {
     let name = names::validate(name)?;
     let directory = cx.directory_to_change()?;
     let mut call = NonIdempotentCall::new(cx, OpNumber::Open, &[(directory, name)]);
@@ -37,5 +43,5 @@ pub(crate) async fn create(
         let truncate = SetAttributes { size: Some(0), ..SetAttributes::default() };
         found.node.set_attributes(cx.caller, &truncate, false).await?;
     }
-    Ok((found.node, found.change))
+    Ok(found)
 }

@@ -1,6 +1,6 @@
 //! LOCK (RFC 8881 §18.10).
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Instant};
 
 use forebay_proto::nfs4::{
     LimitedOpaque, LockType, StateOwner, Stateid, Status,
@@ -9,6 +9,7 @@ use forebay_proto::nfs4::{
 
 use super::{Context, EXPIRY_TRIES, break_delegation, lock_notify, lock_revalidation, regular};
 use crate::{
+    calls::lock_waits::LockRequest,
     cluster_state::locks::Refusal,
     server::{Server, locks::Release},
     state::{
@@ -21,7 +22,12 @@ use crate::{
 };
 
 pub async fn run(cx: &mut Context<'_>, args: &LockArgs) -> LockReply<Stateid> {
-    match lock(cx, args).await {
+    let (began, request) = (Instant::now(), request_of(cx, args));
+    let result = lock(cx, args).await;
+    if let Ok(request) = request {
+        cx.record_lock(&request, args.kind.waits() && matches!(result, Err(Refused::Conflict(_))), began);
+    }
+    match result {
         Ok(stateid) => {
             if let Ok(node) = cx.file() {
                 cx.server.files.set_inode(node.key(), node.inode());
@@ -38,6 +44,13 @@ pub async fn run(cx: &mut Context<'_>, args: &LockArgs) -> LockReply<Stateid> {
         }
         Err(Refused::Status(status)) => LockReply::Err(status),
     }
+}
+
+fn request_of(cx: &Context<'_>, args: &LockArgs) -> Result<LockRequest, Status> {
+    let (node, range) = (cx.file()?, Range::from_wire(args.offset, args.length)?);
+    let LockOwner { client, owner } = owner_of(cx, args, node.key())?;
+    let digest = xxhash_rust::xxh3::xxh3_64_with_seed(&owner, client.0 ^ node.key().0 as u64);
+    Ok(LockRequest::new((digest, cx.caller.address), node, client, (range, args.kind.is_write())))
 }
 
 /// Registers the client for CB_NOTIFY_LOCK, if it has a back channel.

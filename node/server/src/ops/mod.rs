@@ -31,6 +31,7 @@ pub(crate) mod lock_revalidation;
 pub mod lockt;
 pub mod locku;
 pub mod lookup;
+mod observation;
 pub mod open;
 pub mod open_downgrade;
 pub(crate) mod open_pin;

@@ -37,7 +37,7 @@ pub(super) struct Found {
     pub(super) node: ExportObject,
     /// The directory that got a new name.
     pub(super) changed: Option<ExportObject>,
-    created: bool,
+    pub(super) created: bool,
     pub(super) change: ChangeInfo,
     attributes_set: Bitmap,
     pub(super) truncate: bool,
@@ -90,6 +90,7 @@ pub async fn run(cx: &mut Context<'_>, args: OpenArgs) -> Result<OpenOk, Status>
     let (access, client) = validate(cx, &args)?;
     let reclaim = matches!(args.claim, OpenClaim::Previous(_));
     let found = find(cx, &args).await?;
+    cx.observe_creation(found.created, found.truncate);
     let node = &found.node;
     if access & open::ACCESS_WRITE != 0 {
         node.export.writable()?;

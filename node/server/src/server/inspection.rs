@@ -77,20 +77,28 @@ impl Server {
                 found.push((key, label, held));
             }
         });
-        let report = |(key, label, held): (FileKey, FileLabel, Held)| {
-            let export = self.namespace.export_name(label.fsid).unwrap_or_default();
-            StateReport {
-                kind: held.kind,
-                client: held.client.0,
-                file: format!("{:024x}", key.to_u128()),
-                path: self.namespace.names.path(&export, NameKey(key.fileid)),
-                export,
-                inode: label.inode,
-                is_write: held.is_write,
-                range: held.range.map(|range| (range.first, range.last)),
-            }
-        };
-        found.into_iter().map(report).collect()
+        found.into_iter().map(|(key, label, held)| self.state_report(key, label, held)).collect()
+    }
+
+    pub(crate) fn waiter_reports(&self, file: Option<FileKey>) -> Vec<(IpAddr, StateReport)> {
+        let waiting = self.calls.lock_waits.waiting(std::time::Instant::now()).into_iter();
+        let keyed =
+            waiting.map(|it| (FileKey::of_digest(it.file.0.0), it)).filter(|(key, _)| file.is_none_or(|it| it == *key));
+        keyed.map(|(key, it)| (it.address.to_canonical(), self.state_report(key, it.file.1, it.lock))).collect()
+    }
+
+    fn state_report(&self, key: FileKey, label: FileLabel, held: Held) -> StateReport {
+        let export = self.namespace.export_name(label.fsid).unwrap_or_default();
+        StateReport {
+            kind: held.kind,
+            client: held.client.0,
+            file: format!("{:024x}", key.to_u128()),
+            path: self.namespace.names.path(&export, NameKey(key.fileid)),
+            export,
+            inode: label.inode,
+            is_write: held.is_write,
+            range: held.range.map(|range| (range.first, range.last)),
+        }
     }
 
     fn visit_state(&self, mut visit: impl FnMut(FileKey, FileLabel, Held)) {

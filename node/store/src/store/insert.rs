@@ -248,7 +248,7 @@ impl Store {
     /// Pins or unpins a file's present and future chunks.
     ///
     /// # Errors
-    /// The file's chunks on the device would exceed the pin limit. Nothing is changed.
+    /// The file's chunks would exceed the pin limit. Nothing is changed.
     pub async fn pin_file(&self, file: u128, pinned: bool) -> Result<(), PinLimit> {
         self.pin_chunks(file, pinned.then_some(0), None).await
     }
@@ -275,7 +275,11 @@ impl Store {
             let bytes = |wanted: bool| -> u64 {
                 let changing =
                     chunks.iter().filter(|(key, chunk)| is_wanted(key) == wanted && chunk.pinned() != wanted);
-                changing.map(|(_, chunk)| chunk.footprint()).sum()
+                let is_changing = |(key, pending): &(&ChunkKey, &Pending)| {
+                    key.file == file && is_wanted(key) == wanted && pending.placement.pinned != wanted
+                };
+                let queued = core.pending.iter().filter(is_changing).map(|(_, it)| footprint(it.bytes.len()));
+                changing.map(|(_, chunk)| chunk.footprint()).chain(queued).sum()
             };
             let (additional, current) = (bytes(true), core.index.usage().pinned_bytes + core.pending_pinned);
             let limit = Self::pin_limit(&core);
@@ -335,8 +339,6 @@ impl Store {
         self.core.lock().partly_pinned.contains(&file)
     }
 
-    /// Pins or unpins a file's pending chunks without checking the limit. The size of the write queue bounds the
-    /// excess.
     fn pin_pending(core: &mut Core, file: u128, is_wanted: impl Fn(&ChunkKey) -> bool) {
         for (key, pending) in core.pending.iter_mut().filter(|(key, _)| key.file == file) {
             let (pinned, bytes, sum) = (is_wanted(key), footprint(pending.bytes.len()), core.pending_pinned);

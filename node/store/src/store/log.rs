@@ -193,8 +193,10 @@ impl Log {
         let summaries =
             if matches!(commit, Commit::Copied { .. } | Commit::Control { _permit: None, .. }) { 1 } else { 2 };
         while !self.has_space(blocks, summaries) {
+            // Renewal could bring the same segment of pinned chunks to the front each time.
+            let may_renew = rolls == self.medium.superblock.segments;
             rolls = rolls.checked_sub(1).ok_or_else(|| io::Error::other("no segment has room for a record"))?;
-            self.roll(store, blocks)?;
+            self.roll(store, blocks, may_renew)?;
         }
         if self.batch.used >= BATCH_BLOCKS {
             self.write_batch(store)?;
@@ -308,10 +310,10 @@ impl Log {
 
     /// Seals the open segment, opens the next one, and reclaims segments to refill the free list. Unpinned copies
     /// leave room for a record of `blocks` blocks.
-    fn roll(&mut self, store: &Store, blocks: u32) -> io::Result<()> {
+    fn roll(&mut self, store: &Store, blocks: u32, may_renew: bool) -> io::Result<()> {
         self.seal(store)?;
         store.charge_index();
-        if self.free.len() <= FREE_TARGET {
+        if may_renew && self.free.len() <= FREE_TARGET {
             self.renew_oldest(store)?;
         }
         let slot = match self.free.pop_front() {

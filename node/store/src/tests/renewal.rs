@@ -127,3 +127,23 @@ async fn inherited_version_uses_the_stored_chunks_also_after_a_restart() {
     cache.supersede(1, 11);
     assert!(cache.get(&of(9, 5)).await.is_none());
 }
+
+/// Three chunks fill a segment, and all that are not pinned are protected.
+#[tokio::test]
+async fn small_store_finds_room_beside_any_pins_within_the_limit() {
+    for pinned in 1..=7 {
+        let cache = without_ram(&formatted(&superblock(32, 7)));
+        cache.pin_file(1, true).await.unwrap();
+        for index in 0..pinned {
+            cache.insert(key(1, index), content(1, 30_000), durable()).await.unwrap();
+        }
+        for index in 0..100 {
+            cache.insert(key(2, index), content(2, 30_000), durable()).await.unwrap();
+            cache.flush().await.unwrap_or_else(|error| panic!("{pinned} pinned, chunk {index}: {error}"));
+            for earlier in 0..=index {
+                cache.get(&key(2, earlier)).await;
+            }
+        }
+        assert_eq!(cache.stats().pinned_bytes, u64::from(pinned) * 8 * BLOCK as u64);
+    }
+}

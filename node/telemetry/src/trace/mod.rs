@@ -6,6 +6,7 @@
 
 pub mod export;
 pub mod log;
+pub(crate) mod notes;
 
 use std::{
     cell::Cell,
@@ -19,6 +20,7 @@ use std::{
 
 use bytes::Bytes;
 use export::Span;
+use notes::Notes;
 use opentelemetry::{
     KeyValue,
     trace::{SpanContext, SpanId, SpanKind, TraceFlags, TraceId, TraceState},
@@ -43,6 +45,16 @@ pub struct Call {
     id: u64,
     /// The current span, if the call is traced.
     span: Option<Arc<SpanContext>>,
+    /// Each task of the call has its own.
+    notes: Notes,
+}
+
+/// Runs `work` on the notes of the current call, if there is one.
+pub(crate) fn with_notes<T>(work: impl FnOnce(&mut Notes) -> T) -> Option<T> {
+    let mut call = CURRENT.take()?;
+    let result = work(&mut call.notes);
+    CURRENT.set(Some(call));
+    Some(result)
 }
 
 impl Call {
@@ -71,7 +83,7 @@ impl Call {
             SpanContext::new(trace, span, TraceFlags::SAMPLED, true, TraceState::default())
         });
         let span = span.filter(SpanContext::is_valid).map(Arc::new);
-        (id != 0).then_some(Self { id, span })
+        (id != 0).then_some(Self { id, span, notes: Notes::default() })
     }
 }
 
@@ -117,7 +129,7 @@ impl Drop for Entered<'_> {
 pub fn call<F: Future>(client: IpAddr, work: F) -> InContext<F> {
     let id = next_id();
     let span = export::sampled(id, || vec![KeyValue::new("client.address", client.to_string())]);
-    InContext { work, call: Some(Call { id, span: span.as_ref().map(Span::context) }), span }
+    InContext { work, call: Some(Call { id, span: span.as_ref().map(Span::context), notes: Notes::default() }), span }
 }
 
 /// Attaches the current call's context to `work`, so that it can run in another task.

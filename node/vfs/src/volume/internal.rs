@@ -1,13 +1,16 @@
 //! The operations that only a cache has. Unstable: this module is not covered by the compatibility promise.
 
-use std::{sync::Arc, time::Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use async_trait::async_trait;
 
 use super::{EntrySink, ListLimits, Object, Volume};
 use crate::{
     Credentials, SourceError,
-    internal::{Client, Confirmation, LockKind, Stateless, StatelessOpen},
+    internal::{Client, Confirmation, LockKind, ServerWait, Stateless, StatelessOpen},
     remote::OpenPin,
 };
 
@@ -20,6 +23,9 @@ pub trait CachingVolume: Send + Sync {
     fn view(&self, client: Client) -> Arc<dyn Volume>;
 
     fn is_source_down(&self) -> bool;
+
+    /// Adds to the waits of the export's clients.
+    fn record_wait(&self, wait: ServerWait, time: Duration);
 
     /// Revalidates a file for a lock. If the source has removed the file, the pin keeps it lockable.
     async fn revalidate_to_lock(

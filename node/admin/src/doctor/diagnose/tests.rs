@@ -84,14 +84,14 @@ fn each_bottleneck_yields_exactly_its_finding() {
         ("nvme-damage", Severity::Critical, "5 reads or writes", |after| cache(after).store_errors = 5),
         ("nvme-writes", Severity::Warning, "4.0 chunks", |after| cache(after).insert_wait_s = 8.0),
         ("nvme-writes", Severity::Warning, "64.0 MiB", |after| cache(after).queued_bytes = 64 << 20),
-        ("working-set", Severity::Warning, "about 4.0 times the 1.0 TiB", |after| {
+        ("working-set", Severity::Warning, "exceeds the 1.0 TiB", |after| {
             set_chunks(after, (100, 150, 750), (900, 700));
         }),
-        ("working-set", Severity::Warning, "more than 10 times the 1.0 GiB", |after| {
+        ("working-set", Severity::Warning, "exceeds the 1.0 GiB", |after| {
             cache(after).nvme_capacity = 0;
             set_chunks(after, (10, 0, 990), (900, 0));
         }),
-        ("ram", Severity::Info, "about 5.0 times", |after| set_chunks(after, (200, 790, 10), (700, 0))),
+        ("ram", Severity::Info, "79 % of chunks", |after| set_chunks(after, (200, 790, 10), (700, 0))),
         ("cpu", Severity::Warning, "3.9 of the 4 cores", |after| after.process.cpu_s = 7.8),
         ("memory", Severity::Critical, "7.9 GiB of the 8.0 GiB", |after| {
             after.process.resident_bytes = (79 << 30) / 10

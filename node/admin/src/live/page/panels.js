@@ -31,7 +31,7 @@ function heading({ me, cluster, nodes, troubles }) {
   show("troubles", bad.map((trouble) => el("li", { class: trouble.severity === "critical" ? "bad" : "warn" }, subject(trouble), trouble.why, el("small", { class: "remedy" }, trouble.advice))));
 }
 
-function figures({ cluster, nodes, exports }) {
+function figures({ cluster, nodes, exports, savings: day }) {
   const now = nodes.flatMap((node) => node.now ?? []);
   const all = (of) => sum(now.map(of));
   // Delegation totals, which earlier releases do not report.
@@ -41,6 +41,8 @@ function figures({ cluster, nodes, exports }) {
     ["read by clients", unit(bytes(all((node) => node.read)), "/s")],
     all((node) => node.straight) > 0 && ["read through pNFS", unit(bytes(all((node) => node.straight)), "/s")],
     ["served from cache", hits === null ? "–" : unit(percent(hits).split(" "))],
+    day?.client_bytes > 0 && [`data saved in ${span(day.seconds)}`, unit(bytes(day.client_bytes - day.source_bytes))],
+    day?.client_calls > 0 && [`calls at sources in ${span(day.seconds)}`, unit(count(day.source_calls), ` for ${count(day.client_calls).join("")}`)],
     ["written", unit(bytes(all((node) => node.written)), "/s")],
     ["operations", unit(count(all((node) => node.operations)), "/s")],
     ["clients", unit(count(all((node) => node.clients)))],
@@ -48,7 +50,7 @@ function figures({ cluster, nodes, exports }) {
     since("given") > 0 && ["delegations held", unit(count(all((node) => node.delegated)), ` of ${number(since("given"))}`)],
     since("recalled") > 0 && ["delegations recalled", unit(count(since("recalled")))],
     since("revoked") > 0 && ["delegations revoked", unit(count(since("revoked")))],
-    since("spared") > 0 && ["calls saved", unit(count(since("spared")))],
+    since("spared") > 0 && ["calls saved by delegations", unit(count(since("spared")))],
     cluster && ["calls relayed", unit(count(all((node) => node.relayed)), "/s")],
   ].filter((each) => each);
   show("figures", told.map(([name, figure]) => el("div", {}, el("dt", {}, name), el("dd", {}, figure))));
@@ -85,10 +87,10 @@ function map({ cluster, nodes }) {
   show("map", ring(nodes, cluster.leader));
 }
 
-/** A node's RAM cache or NVMe store: its usage and its hit ratio. */
-function store({ used, capacity, hits }, asked) {
+/** A node's RAM cache or NVMe store. */
+function store({ used, capacity }) {
   if (capacity === 0) return el("span", { class: "dim" }, "none");
-  return [size(used), el("small", {}, `of ${size(capacity)}`), asked > 0 && el("small", {}, `· ${percent(hits / asked)} hits`), bar([["used", used]], capacity)];
+  return [size(used), el("small", {}, `of ${size(capacity)}`), bar([["used", used]], capacity)];
 }
 
 function nodeTable({ cluster, nodes, hosts }) {
@@ -104,14 +106,13 @@ function nodeTable({ cluster, nodes, hosts }) {
       const why = silent ? `does not respond: ${node.silence}` : node.state === "lost" ? "other nodes own its files" : "no report yet";
       return [{ "data-node": node.node, class: silent && "silent" }, [...first, el("td", { class: "why wide", colspan: heads.length - first.length }, why)]];
     }
-    const { ram, nvme, misses } = node.now;
-    const asked = ram.hits + nvme.hits + misses;
+    const { ram, nvme } = node.now;
     return [
       { "data-node": node.node },
       [
         ...first,
-        store(ram, asked),
-        store(nvme, asked),
+        store(ram),
+        store(nvme),
         number(node.now.clients),
         number(node.now.connections),
         rate(node.now.read),

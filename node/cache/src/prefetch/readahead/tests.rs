@@ -52,7 +52,7 @@ fn runs_are_expected_to_be_as_long_as_the_last_two() {
     for (number, start) in [900, 17, 400, 100].map(|it| it * MIB).into_iter().enumerate() {
         let selected = read(&mut reads, (0..16).map(|it| start + it * 128 * KIB), 128 * KIB, HUGE);
         let ranges: Vec<_> = selected.into_iter().map(|it| it.range).collect();
-        assert!(number < 2 || ranges == [start + 128 * KIB..start + 2 * MIB], "{ranges:?}");
+        assert!(number < 2 || ranges.iter().eq([&(start + 128 * KIB..start + 2 * MIB)]), "{ranges:?}");
     }
 }
 

@@ -107,3 +107,18 @@ jobs! {
     images: [210, 140],
     container: [55, 55],
 }
+
+/// As the job `render` of `forebay-benches distance`: 32 tiles of each of 16 mapped files, in random order.
+#[test]
+fn scattered_reads_bring_their_files_only_from_a_far_source() {
+    let mut random = fastrand::Rng::with_seed(1);
+    let open = |file| format!("file {file}.tex {}\n0 lookup {file}.tex\n0 reopen {file}.tex\n", 24 << 20);
+    let read = |_| format!("0 read {}.tex {} 131072\n", random.u8(..16), random.u64(..383) << 16);
+    let job = Job::parse(&(0..16).map(open).chain((0..512).map(read)).collect::<String>());
+    virtual_time::test(|| async {
+        let [near, _] = through_node(&job, NEAR, Consistency::CloseToOpen, BudgetMode::None).await;
+        let [far, _] = through_node(&job, FAR, Consistency::CloseToOpen, BudgetMode::None).await;
+        println!("near {near}, far {far}");
+        assert!(near.bytes <= 2 * job.bytes_of_blocks() && far.time <= 140 * FAR.0);
+    });
+}

@@ -58,7 +58,11 @@ impl std::fmt::Display for Cost {
 impl Job {
     pub fn recorded(name: &str) -> Self {
         let path = format!("{}/tests/cache/applications/recordings/{name}.txt", env!("CARGO_MANIFEST_DIR"));
-        let (text, mut job) = (std::fs::read_to_string(path).unwrap(), Self::default());
+        Self::parse(&std::fs::read_to_string(path).unwrap())
+    }
+
+    pub fn parse(text: &str) -> Self {
+        let mut job = Self::default();
         for fields in text.lines().map(|line| line.split(' ').collect::<Vec<_>>()) {
             let number = |at: usize| fields.get(at).map_or(0, |field| field.parse().unwrap());
             if fields[0] == "file" {

@@ -7,11 +7,12 @@ use std::{
 
 use forebay_cache::{
     CachedFile, CachedOptions, Consistency,
+    internal::{Verification, inspect},
     manage::{Target, progress::Progress},
 };
 use forebay_fixtures::{apply, model::pattern, superuser, virtual_time::seed};
 use forebay_meta::state::NodeId;
-use forebay_store::internal::parts::BLOCK;
+use forebay_store::{ChunkKey, internal::parts::BLOCK};
 
 use crate::shared::cluster::{Cluster, options};
 
@@ -171,4 +172,43 @@ async fn reader_is_read_ahead_whatever_others_have_read_of_its_file() {
     }
     scene.take_fetched().await;
     assert!(scene.cached_bytes().await >= 35 * MIB);
+}
+
+#[apply(in_virtual_time)]
+async fn each_byte_is_counted_once_however_many_readers_wait_for_it() {
+    let scene = Scene::start(3, options(Consistency::CloseToOpen)).await;
+    scene.cluster.upstream.delay_us.store(5_000, Relaxed);
+    for offset in (0..SIZE).step_by(MIB as usize) {
+        futures_util::future::join_all((0..12).map(|reader| scene.read(1 + reader % 3, offset, MIB))).await;
+    }
+    let nodes = scene.cluster.members.values().map(|node| node.cached.counters().served());
+    let served = nodes.reduce(|one, other| one.plus(other)).unwrap();
+    assert_eq!((served.source, served.total(), scene.take_fetched().await), (SIZE, 12 * SIZE, SIZE));
+}
+
+#[apply(in_virtual_time)]
+async fn verification_names_and_discards_what_differs_from_the_source() {
+    let mut scene = Scene::without_prefetching(1).await;
+    *scene.cluster.upstream.lagging.lock().unwrap() = Some(scene.cluster.files.stat("f"));
+    let target = scene.target(1).await;
+    let verify = async || {
+        let (progress, how) = (Progress::default(), Verification { percent: 100, node: 1 });
+        inspect(&target.select(Default::default()), &progress, Some(how), None).await;
+        progress.failures().into_iter().map(|failure| failure.reason[..28].to_owned()).collect::<Vec<_>>()
+    };
+    for offset in [0, 2 * MIB] {
+        scene.read(1, offset, MIB).await;
+    }
+    assert!(verify().await.is_empty());
+    let (cache, version) = (target.source.cache(), target.top.state().version_id());
+    let mut wrong = scene.content[..MIB as usize].to_vec();
+    wrong[1_234] ^= 1;
+    cache
+        .replace_in_ram(ChunkKey { file: target.top.key(), version, index: 0 }, wrong.into(), Default::default())
+        .await;
+    assert_eq!(verify().await, ["byte 1234 in RAM of node 1 d"]);
+    scene.content[2_100_000] ^= 1;
+    scene.cluster.files.write_at("f", 2_100_000, &scene.content[2_100_000..][..1]);
+    assert_eq!(verify().await, ["byte 2100000 in RAM of node "]);
+    scene.read(1, 0, 3 * MIB).await;
 }

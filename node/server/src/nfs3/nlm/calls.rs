@@ -23,6 +23,7 @@ use super::{
     waiting,
 };
 use crate::{
+    calls::subject::Subject,
     nfs3::RETRY_DELAY,
     ops::Context,
     state::{locks::LockConflict, turns::Turn},
@@ -66,6 +67,35 @@ pub(super) fn owner_digest(address: IpAddr, call: &Call) -> u64 {
 
 pub(super) async fn run(cx: &mut Context<'_>, (arrival, turn): (Arrival, Turn), call: Call) -> Option<Reply> {
     cx.record_usage(0, Usage { operations: 1, ..Usage::default() }, (Duration::ZERO, Status::Ok));
+    let subject = match &call {
+        Call::Test(args) => Some(("LOCKT", &args.region)),
+        Call::Lock(args) | Call::NonMonitoredLock(args) => Some(("LOCK", &args.region)),
+        Call::Unlock(args) => Some(("LOCKU", &args.region)),
+        _ => None,
+    };
+    subject.into_iter().for_each(|(name, region)| cx.observe(Subject::new(name).within(region.offset, region.length)));
+    if matches!(call, Call::Cancel(_) | Call::Unlock(_)) {
+        cx.server.calls.lock_waits.cancel(arrival.owner);
+    }
+    let reply = answer(cx, (arrival, turn), call).await?;
+    cx.observe_status(match &reply {
+        Reply::Test(TestResult { status, .. }) | Reply::Lock((_, status)) | Reply::Unlock((_, status)) => {
+            match status {
+                Nlm::Granted => Status::Ok,
+                Nlm::Denied | Nlm::Blocked => Status::Denied,
+                Nlm::DeniedGracePeriod => Status::Grace,
+                Nlm::Deadlock => Status::Deadlock,
+                Nlm::StaleHandle => Status::Stale,
+                _ => Status::Io,
+            }
+        }
+        _ => Status::Ok,
+    });
+    cx.end_observation();
+    Some(reply)
+}
+
+async fn answer(cx: &mut Context<'_>, (arrival, turn): (Arrival, Turn), call: Call) -> Option<Reply> {
     Some(match call {
         Call::Test(args) => {
             let (status, holder) = match test(cx, arrival, &args).await {
@@ -159,10 +189,15 @@ async fn lock(cx: &mut Context<'_>, (arrival, turn): (Arrival, Turn), args: &Loc
             result => break result?,
         }
     };
+    let is_held = matches!(applied, None | Some(Applied::Absent | Applied::NotGranted(LockRefused::Held(_))));
+    let (wanted, waits) = (request.describe(cx, arrival), is_held && args.block && !args.reclaim);
+    cx.record_lock(&wanted, waits, began);
     match applied {
         Some(Applied::Done) => Ok(Nlm::Granted),
-        None | Some(Applied::Absent | Applied::NotGranted(LockRefused::Held(_))) if args.block && !args.reclaim => {
-            waiting::wait(cx, (arrival, turn), (request, args), applied.is_some()).await
+        _ if waits => {
+            let result = waiting::wait(cx, (arrival, turn), (request, args), applied.is_some()).await;
+            cx.record_lock(&wanted, matches!(result, Ok(Nlm::Blocked | Nlm::DeniedGracePeriod)), Instant::now());
+            result
         }
         None | Some(Applied::Absent | Applied::NotGranted(LockRefused::Held(_))) => Ok(Nlm::Denied),
         Some(Applied::Refused(reason)) if reason == DEADLOCK => Ok(Nlm::Deadlock),

@@ -17,6 +17,8 @@ const NAME_MAX: usize = 255;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Arrival {
     pub(super) digest: u64,
+    /// Identifies its lock-owner and its file.
+    pub(super) owner: u64,
     pub(super) may_repeat: bool,
     /// This node's address on the connection.
     pub(super) local: IpAddr,

@@ -51,13 +51,14 @@ pub(super) async fn handle(
     let load = origin.map(|(load, _)| load);
     let arrival = identity::Arrival {
         digest,
+        owner: calls::owner_digest(sender.address, &request),
         may_repeat: load.is_none_or(|load| load.count_lock_call() < RETRANSMISSIONS_MAX),
         local: load.and_then(|load| load.local.get().copied()).unwrap_or(IpAddr::from([0; 4])),
         is_floating: load.is_some_and(|load| load.endpoint.get().is_some()),
     };
     let (address, credential) = (sender.address, call.header.credential);
     let run = async {
-        let turn = server.nlm.owners.take(calls::owner_digest(address, &request)).await;
+        let turn = server.nlm.owners.take(arrival.owner).await;
         let groups = server.groups_of(&credential).await;
         let caller = Caller { address, credential, groups, shown: sender.shown };
         let reply = calls::run(&mut super::context(server, &caller, origin, None), (arrival, turn), request).await?;

@@ -79,6 +79,18 @@ impl Request {
         Ok(Self { node, host, lock })
     }
 
+    pub(super) fn describe(&self, cx: &Context<'_>, arrival: Arrival) -> crate::calls::lock_waits::LockRequest {
+        let client = forebay_proto::nfs4::ClientId(
+            cx.server.plane.read(|state| state.hosts().id(&self.host)).unwrap_or_default(),
+        );
+        crate::calls::lock_waits::LockRequest::new(
+            (arrival.owner, cx.caller.address),
+            &self.node,
+            client,
+            (self.lock.range, self.lock.exclusive),
+        )
+    }
+
     pub(super) fn find_host(&mut self, cx: &Context<'_>) {
         self.lock.owner.clientid = cx.server.plane.read(|state| state.hosts().id(&self.host)).unwrap_or_default();
     }

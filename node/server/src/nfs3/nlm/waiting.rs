@@ -26,6 +26,7 @@ use super::{
     request::{Failure, HOLD, Request, lock_change},
 };
 use crate::{
+    calls::subject::Subject,
     files::Caller,
     ops::Context,
     server::Server,
@@ -169,6 +170,11 @@ async fn grant_by_callback(server: &Weak<Server>, caller: &Caller, mut waiter: W
             Attempt::Withdrawn => return None,
             Attempt::Blocked => continue,
         }
+        cx.set_current(crate::files::Node::File(waiter.request.node.clone()));
+        cx.observe(Subject::new("LOCK").within(waiter.args.region.offset, waiter.args.region.length));
+        cx.record_lock(&waiter.request.describe(&cx, waiter.arrival), false, Instant::now());
+        cx.observe_status(Status::Ok);
+        cx.end_observation();
         let lockd = match lockd {
             Some(lockd) => lockd,
             None => connect(waiter.arrival.local).await.ok()?,

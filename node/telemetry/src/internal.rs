@@ -1,0 +1,71 @@
+//! What the node needs of telemetry beyond its released interface. Unstable: this module is not covered by the
+//! compatibility promise.
+
+use std::{fmt::Write as _, time::Duration};
+
+pub use crate::trace::notes::Notes;
+use crate::trace::{Call, with_notes};
+
+/// The target of the audit log's lines, which no log filter hides.
+pub const AUDIT_TARGET: &str = "forebay_audit";
+
+/// Notes that the current call has waited.
+pub fn note_wait(cause: &'static str, time: Duration) {
+    with_notes(|notes| notes.add_wait(cause, time));
+}
+
+/// Notes the tier that the current call's data comes from.
+pub fn note_tier(tier: &'static str) {
+    with_notes(|notes| notes.tier = Some(tier));
+}
+
+/// What has been noted since the current call began, or since this was last called in it.
+pub fn take_notes() -> Notes {
+    with_notes(std::mem::take).unwrap_or_default()
+}
+
+/// The time of the waits that [`take_notes`] would return.
+pub fn noted_time() -> Duration {
+    with_notes(|notes| notes.waited()).unwrap_or_default()
+}
+
+/// The ID that the current call has in the log.
+pub fn call_id() -> Option<u64> {
+    Call::current().map(|call| call.to_wire().0)
+}
+
+/// A path as text. No path contains NUL, so NUL and two hexadecimal digits stand for a byte that is not UTF-8.
+pub fn encode_path(path: &[u8]) -> String {
+    let mut text = String::with_capacity(path.len());
+    for chunk in path.utf8_chunks() {
+        text.push_str(chunk.valid());
+        chunk.invalid().iter().for_each(|byte| _ = write!(text, "\0{byte:02x}"));
+    }
+    text
+}
+
+/// The inverse of [`encode_path`].
+pub fn decode_path(text: &str) -> Vec<u8> {
+    let mut pieces = text.split('\0');
+    let mut path = Vec::from(pieces.next().unwrap_or_default());
+    for piece in pieces {
+        let byte = piece.get(..2).and_then(|hex| u8::from_str_radix(hex, 16).ok()).filter(|byte| !byte.is_ascii());
+        path.push(byte.unwrap_or(0));
+        path.extend(&piece.as_bytes()[if byte.is_some() { 2 } else { 0 }..]);
+    }
+    path
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_path_survives_its_encoding_and_no_encoding_makes_a_separator() {
+        for path in [&b"/t/caf\xe9/\xff\xfe41"[..], "/t/é€".as_bytes(), b""] {
+            assert_eq!(decode_path(&encode_path(path)), path);
+        }
+        assert_eq!(crate::text::escape(&encode_path(b"caf\xe9\n")), "caf\\xe9\\n");
+        assert_eq!(decode_path("a\u{0}2fb\0"), b"a\x002fb\0");
+    }
+}
