@@ -15,6 +15,7 @@ mod nfs3_locks;
 mod scenarios;
 mod self_healing;
 mod shipped_kernel;
+mod tasks;
 mod tls;
 mod tutorial;
 mod userspace_clients;
