@@ -46,9 +46,7 @@ impl Recovery {
             Some(claims) => claims,
             None => Claims::follow(&self.opener, &first, &cluster).await?,
         };
-        if claims.successor(&claimant, Some(facts.age())).await?.is_some() {
-            return Err(io::Error::other("the cluster was restored without this node"));
-        }
+        self.check_current(search, &claims).await?;
         // A place that was rolled back has the mark of an earlier backup, or the claim of a node that has restored it.
         let claims = if self.overrule(search, &claims).await? {
             Claims::read(&self.opener, &claims.place, &cluster).await?

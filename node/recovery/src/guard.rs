@@ -47,8 +47,8 @@ impl Recovery {
                 self.check_token(facts).err().map(|error| format!("not restoring the backup at {place}: {error}"))
             }
             Err(error) => Some(format!(
-                "a backup has this cluster's name, but this node {error}. Give the node that cluster's recovery key. To \
-                 start afresh, use another --cluster name, or remove that cluster's backups"
+                "a backup has this cluster's name, but this node {error}. To start afresh, use another --cluster name, \
+                 or remove that cluster's backups"
             )),
         };
         refusal.or_else(|| Some(match &*self.failure.lock() {

@@ -25,7 +25,6 @@ use crate::{
         restore::{self, RestoreError},
         scheduler::BackupScheduler,
     },
-    upkeep::Offer,
 };
 
 /// A place that may get backups.
@@ -37,6 +36,16 @@ pub struct Candidate {
     pub is_export: bool,
     /// `None` for a directory at a file server that is not an export.
     pub destination: Option<Destination>,
+}
+
+impl Candidate {
+    /// The sinks by name.
+    pub(crate) fn sinks(all: Vec<Self>, opener: &Arc<Opener>) -> BTreeMap<String, Sink> {
+        let sink = |Self { name, place, destination, .. }| {
+            (name, destination.map_or_else(|| Sink::Place(opener.clone(), place), Sink::Destination))
+        };
+        all.into_iter().map(sink).collect()
+    }
 }
 
 /// Lets a node ask whether its cluster runs. It must precede [`Recovery::settle`].
@@ -54,14 +63,9 @@ pub async fn write_backups(
     candidates: impl Fn() -> Vec<Candidate>,
 ) {
     let opener = Arc::new(Opener::new(environment, BTreeMap::new()));
-    let offer = |Candidate { name, place, is_export, destination }| {
-        let sink = destination.map_or_else(|| Sink::Place(opener.clone(), place.clone()), Sink::Destination);
-        Offer { name, place, is_export, sink }
-    };
-    let offers = || candidates().into_iter().map(offer).collect::<Vec<_>>();
     match recovery {
-        Some(recovery) => recovery.keep_backups(&scheduler, offers).await,
-        None => scheduler.run_with(|| offers().into_iter().map(|offer| (offer.name, offer.sink)).collect()).await,
+        Some(recovery) => recovery.keep_backups(&scheduler, (candidates, &opener)).await,
+        None => scheduler.run_with(|| Candidate::sinks(candidates(), &opener)).await,
     }
 }
 

@@ -25,7 +25,7 @@ impl Recovery {
             return None;
         }
         if let Some(search) = self.search().filter(|search| search.me().has_quorum)
-            && search.metadata.read(Facts::of).record.is_some_and(|record| record.claims.is_some())
+            && search.metadata.read(Facts::record_of).is_some_and(|record| record.claims.is_some())
             && let Err(error) = self.writable(self.own_claims().await).await
         {
             let result = self.replace_lost_place(search, &error, is_confirmed).await;

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::backup::{
     destination,
-    facts::Facts,
+    facts::{Facts, KEY_REMEDY},
     folder::{Folder, found, is_refusal},
     format::Header,
     opener::{MISSING_PATH, is_local},
@@ -226,7 +226,7 @@ impl Recovery {
         (place, folder): (&BackupPlace, &Folder),
         header: &Header,
     ) -> io::Result<Result<Facts, String>> {
-        let Some(key) = &self.key else { return Ok(Err("this node has no recovery key".into())) };
+        let Some(key) = &self.key else { return Ok(Err(format!("this node has no recovery key. {KEY_REMEDY}"))) };
         let id = (place.address.clone(), header.cluster.clone());
         if let Some((_, facts)) = self.facts.lock().get(&id).filter(|(made_ms, _)| *made_ms == header.made_ms) {
             return Ok(facts.clone());
@@ -239,7 +239,7 @@ impl Recovery {
     /// The claims for a member with a quorum, whose replica is as recent as any backup of its group.
     pub(super) async fn own_claims(&self) -> Result<Option<Claims>, String> {
         let named = self.search().and_then(|search| {
-            let place = search.metadata.read(Facts::of).record?.claims?;
+            let place = search.metadata.read(Facts::record_of)?.claims?;
             Some((place, search.membership().cluster.to_string()))
         });
         match named {

@@ -4,9 +4,9 @@
 //! Invariant: the claims move only behind a forwarding record, which is itself a claim at the old place.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     io,
-    sync::atomic::Ordering,
+    sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
 
@@ -20,10 +20,11 @@ use parking_lot::Mutex;
 
 use super::{
     Recovery,
+    internal::Candidate,
     places::{Claims, EXPORTS_MAX},
 };
 use crate::backup::{
-    destination::{self, Sink},
+    destination,
     facts::{Facts, token_digest},
     folder::found,
     format::Header,
@@ -39,16 +40,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The exports that are tried for backups.
 const TRIED_MAX: usize = 8;
 const MEMBERS_MAX: usize = 64;
-
-/// A place that may get backups.
-#[derive(Debug)]
-pub(crate) struct Offer {
-    /// The name in `forebay status`.
-    pub(crate) name: String,
-    pub(crate) place: BackupPlace,
-    pub(crate) is_export: bool,
-    pub(crate) sink: Sink,
-}
 
 /// The addresses of the exports that get backups. `configured` come first, since new nodes search those. Otherwise the
 /// `current` order stays, whichever node leads. One that is `refusing` gives way to any other.
@@ -93,10 +84,19 @@ type Chosen = Mutex<Vec<(String, BackupPlace)>>;
 
 impl Recovery {
     /// Runs the scheduler for a cluster, and never returns.
-    pub(crate) async fn keep_backups(&self, scheduler: &BackupScheduler, offers: impl Fn() -> Vec<Offer>) {
+    pub(crate) async fn keep_backups(
+        &self,
+        scheduler: &BackupScheduler,
+        (offers, connections): (impl Fn() -> Vec<Candidate>, &Arc<Opener>),
+    ) {
         let Some(search) = self.search() else { return std::future::pending().await };
         let (chosen, mut refusing) = (Chosen::default(), BTreeSet::new());
-        let list = || self.destinations(search, scheduler, offers(), (&mut chosen.lock(), &mut refusing));
+        let list = || {
+            Candidate::sinks(
+                self.destinations(search, scheduler, offers(), (&mut chosen.lock(), &mut refusing)),
+                connections,
+            )
+        };
         let opener = self.opener.fork();
         tokio::join!(
             scheduler.run_with(list),
@@ -109,19 +109,18 @@ impl Recovery {
         &self,
         search: &Search,
         scheduler: &BackupScheduler,
-        offers: Vec<Offer>,
+        offers: Vec<Candidate>,
         (chosen, refusing): (&mut Vec<(String, BackupPlace)>, &mut BTreeSet<String>),
-    ) -> BTreeMap<String, Sink> {
+    ) -> Vec<Candidate> {
         let configured: Vec<_> = self.places.iter().map(|place| &*place.name).collect();
         let note_astray = |places: &mut dyn Iterator<Item = &BackupPlace>| {
             let is_any_configured = places.map(|it| configured.contains(&&*it.address)).max();
             self.is_astray.store(is_any_configured == Some(false), Ordering::Relaxed);
         };
-        let sinks = |offers: Vec<Offer>| offers.into_iter().map(|offer| (offer.name, offer.sink)).collect();
         // Nodes of an earlier release take the first backup that they find, so none may become outdated.
-        let Some(record) = search.metadata.read(Facts::of).record else {
+        let Some(record) = search.metadata.read(Facts::record_of) else {
             note_astray(&mut offers.iter().map(|offer| &offer.place));
-            return sinks(offers);
+            return offers;
         };
         note_astray(&mut record.places.iter());
         for (name, place) in chosen.drain(..) {
@@ -139,9 +138,9 @@ impl Recovery {
         let order: Vec<String> =
             choose(&addresses, &configured, &current, refusing).into_iter().map(Into::into).collect();
         let take = |address| Some(exports.remove(exports.iter().position(|offer| offer.place.address == address)?));
-        let offers: Vec<Offer> = order.into_iter().filter_map(take).chain(others).collect();
+        let offers: Vec<Candidate> = order.into_iter().filter_map(take).chain(others).collect();
         chosen.extend(offers.iter().map(|offer| (offer.name.clone(), offer.place.clone())));
-        sinks(offers)
+        offers
     }
 
     /// Waits for the next round in which this node leads. Returns the record, if the cluster has one.
@@ -149,7 +148,7 @@ impl Recovery {
         loop {
             tokio::time::sleep(INTERVAL).await;
             if search.metadata.group().status().leads {
-                return search.metadata.read(Facts::of).record;
+                return search.metadata.read(Facts::record_of);
             }
             *self.claims_error.lock() = None;
         }
@@ -203,7 +202,7 @@ impl Recovery {
             opener.close().await;
             match moved {
                 Ok(place) => {
-                    let latest = search.metadata.read(Facts::of).record.filter(|it| it.claims == record.claims);
+                    let latest = search.metadata.read(Facts::record_of).filter(|it| it.claims == record.claims);
                     if let Some(latest) = latest
                         && commit(search, RecoveryRecord { claims: Some(place.clone()), ..latest }).await
                     {
@@ -267,7 +266,7 @@ impl Recovery {
         Ok(to.clone())
     }
 
-    async fn check_current(&self, search: &Search, claims: &Claims) -> io::Result<()> {
+    pub(super) async fn check_current(&self, search: &Search, claims: &Claims) -> io::Result<()> {
         let age = search.metadata.read(Facts::of).age();
         match claims.successor(&Claimant::of(search.membership()), Some(age)).await? {
             Some(node) => Err(io::Error::other(format!("node {node} has continued the cluster"))),
@@ -295,7 +294,7 @@ impl Recovery {
         let (newest, authority) = (&claims.newest, search.membership().authority_digest());
         let is_outdated =
             newest.final_backup.is_some() || newest.claimant().is_some_and(|it| it.authority != authority);
-        if !is_outdated || search.metadata.read(Facts::of).record.is_none() {
+        if !is_outdated || search.metadata.read(Facts::record_of).is_none() {
             return Ok(false);
         }
         tracing::warn!(at = claims.place.address, "the claims do not show that the cluster runs; renewing its claim");

@@ -1,6 +1,6 @@
 //! The part of a cluster's state that decides whether, and where, a node may continue from it.
 
-use std::io;
+use std::{fmt::Display, io};
 
 use bytes::Bytes;
 use forebay_cluster::internal::InquiryKey;
@@ -21,6 +21,7 @@ use super::{
 
 /// The facts are the first rows of a backup, and end within this many bytes.
 const HEAD_MAX: usize = 64 << 20;
+pub(crate) const KEY_REMEDY: &str = "Give the node that cluster's recovery key";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Facts {
@@ -46,28 +47,36 @@ impl Facts {
         Self {
             epoch: state.epoch,
             now_ms: state.now_ms,
-            record: state.supports(Feature::RecoveryRecord).then(|| recovery_record(state).clone()),
+            record: Self::record_of(state),
             inquiry_key: state.identity.as_ref().map(InquiryKey::of),
         }
+    }
+
+    pub(crate) fn record_of(state: &State) -> Option<RecoveryRecord> {
+        state.supports(Feature::RecoveryRecord).then(|| recovery_record(state).clone())
     }
 
     pub(crate) fn of_chunks(next: impl FnMut() -> io::Result<Option<Bytes>>) -> Result<Self, StoreRestoreError> {
         facts_of(next).map(|state| Self::of(&state))
     }
 
-    /// Reads the beginning of a backup. The inner error says why its content is unusable.
+    /// Reads the beginning of a backup. The inner error says why its content is unusable, and what helps.
     pub(crate) async fn read(folder: &Folder, name: &str, key: &RecoveryKey) -> io::Result<Result<Self, String>> {
+        let damaged = |error: &dyn Display| format!("{error}. Remove that file to use an older backup");
         let mut head = Vec::new();
         loop {
             let bytes = folder.read(name, head.len() as u64, IO_MAX).await?;
             head.extend_from_slice(&bytes);
             let facts = match Decryptor::open(&head[..], key) {
                 Ok(mut backup) => Self::of_chunks(|| backup.next_chunk().map_err(io::Error::other)),
-                Err(FormatError::Key) => return Ok(Err("this node's recovery key does not decrypt it".into())),
-                Err(error) => return Ok(Err(error.to_string())),
+                Err(FormatError::Key) => {
+                    return Ok(Err(format!("this node's recovery key does not decrypt it. {KEY_REMEDY}")));
+                }
+                Err(error @ FormatError::Version(_)) => return Ok(Err(error.to_string())),
+                Err(error) => return Ok(Err(damaged(&error))),
             };
             if facts.is_ok() || bytes.is_empty() || head.len() >= HEAD_MAX {
-                return Ok(facts.map_err(|error| error.to_string()));
+                return Ok(facts.map_err(|error| damaged(&error)));
             }
         }
     }
