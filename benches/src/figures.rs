@@ -2,7 +2,7 @@
 //!
 //! The page lists its own measurements. What lies between `<!-- figures: ARGUMENTS | ITEM | … -->` and `<!-- end -->` is
 //! replaced with results of `forebay-benches ARGUMENTS`. An item is a chart's file name, the start of a table's title,
-//! `targets` or `method`. The page is written only once every measurement has a result.
+//! or `method`. The page is written only once every measurement has a result.
 
 use std::{
     fmt::Write as _,
@@ -139,8 +139,6 @@ fn fill(
 fn write_item(part: &Part, item: &str, text: &mut String) -> Result<()> {
     if item.ends_with(".svg") {
         writeln!(text, "![{}]({IMAGES}/{item})\n", part.title)?;
-    } else if item == "targets" {
-        markdown::write_table(&part.target_table(), text);
     } else if item == "method" {
         writeln!(text, "- {}\n", part.how.join("\n- "))?;
     } else if let Some(table) = part.tables.iter().find(|table| table.title.starts_with(item)) {

@@ -5,7 +5,6 @@ use std::{fs, process::Command, time::Duration};
 use anyhow::{Context as _, Result, ensure};
 use forebay_chaos::lab::{
     cluster::{Cluster, Frontend, Options},
-    in_namespace,
     kernel_client::{Guest, KernelClient},
     net::Net,
     run,
@@ -24,17 +23,6 @@ fn boot<'net>(cluster: &Cluster<'net>, number: u16, version: &str, end: &str) ->
     client.variable("VERSION", version).variable("END", end).limit(Duration::from_secs(480)).boot(cluster.net())
 }
 
-/// The emulated balancer has one port, so this forwards the port mapper's.
-fn forward_port_mapper(cluster: &Cluster<'_>, node: usize) -> Result<()> {
-    let (from, to) = (cluster.frontend(0).ip(), cluster.address(node));
-    let rules = format!(
-        "add table ip mapper; add chain ip mapper forward {{ type nat hook prerouting priority dstnat; }}; \
-         flush chain ip mapper forward; \
-         add rule ip mapper forward ip daddr {from} meta l4proto {{ tcp, udp }} th dport 111 dnat to {to}"
-    );
-    run(in_namespace(cluster.net().name(), "nft".as_ref()).arg(rules)).map(drop)
-}
-
 fn wait_for_increments(guests: &mut [Guest<'_>]) -> Result<()> {
     for guest in guests {
         let done = guest.console().lines().filter(|line| line.starts_with("did ")).count();
@@ -47,9 +35,6 @@ fn count_while_nodes_are_killed(frontend: Frontend, kills: usize) -> Result<()> 
     let net = Net::create()?;
     let mut cluster = Cluster::start(&net, Options { frontend, ..Options::default() })?;
     sql(&cluster, "create table counter(n); insert into counter values (0)")?;
-    if cluster.balancer().is_some() {
-        forward_port_mapper(&cluster, 2)?;
-    }
     // Each client gets the lock from the one before it. The second gives it up by a reboot.
     let ends = [("3", "unlock"), ("3", "reboot"), ("4.2", "unlock")];
     let mut guests: Vec<_> =
@@ -71,9 +56,6 @@ fn count_while_nodes_are_killed(frontend: Frontend, kills: usize) -> Result<()> 
     for round in 0..kills {
         wait_for_increments(&mut guests)?;
         let victim = if round == 0 { cluster.leader().context("no leader")? } else { round % 3 };
-        if cluster.balancer().is_some() {
-            forward_port_mapper(&cluster, (victim + 1) % 3)?;
-        }
         cluster.kill_node(victim);
         wait_for_increments(&mut guests)?;
         cluster.start_node(victim)?;
@@ -115,7 +97,6 @@ fn kernel_reclaims_its_lock_after_a_recovery_behind_a_balancer() -> Result<()> {
     ];
     let mut cluster = Cluster::start(&net, Options { node_options, ..Options::default() })?;
     sql(&cluster, "create table counter(n); insert into counter values (0)")?;
-    forward_port_mapper(&cluster, 0)?;
     let (mut holder, mut waiter) = (boot(&cluster, 0, "3", "unlock")?, boot(&cluster, 1, "3", "unlock")?);
     holder.signal("lock")?;
     holder.wait_for("MARK locked")?;

@@ -185,8 +185,11 @@ fn method_notes(
     notes.extend(candidates.notes.iter().cloned());
     let mut busy = BTreeSet::new();
     for (workload, results) in all {
-        for (key, reason) in &results.failures {
-            notes.push(format!("{workload}: {} failed: {reason}", candidates.label(key)));
+        for key in results.failures.keys() {
+            let server = candidates.label(key);
+            notes.push(format!(
+                "{server} returned an error or a wrong result in `{workload}`. `compare.json` has the details."
+            ));
         }
         if results.sides.values().any(|stats| stats.client_busy > SATURATED) {
             busy.insert(*workload);

@@ -16,6 +16,8 @@ use forebay_chaos::{lab, record::Recorder};
 
 const TEXTURE_BYTES: RangeInclusive<u64> = 1 << 20..=10 << 20;
 const SAMPLE_BYTES: RangeInclusive<u64> = 100 << 10..=300 << 10;
+const SERIES_FILE_BYTES: u64 = 6 << 20;
+const SERIES_FILES: usize = 120;
 const FILES_PER_DIRECTORY: usize = 250;
 /// The size of the random bytes from which all content is cut.
 const POOL_BYTES: u64 = 32 << 20;
@@ -56,6 +58,8 @@ pub(super) struct Files {
     /// The most popular first.
     pub(super) textures: Vec<File>,
     pub(super) samples: Vec<File>,
+    /// Numbered files, in order, of which jobs read only small parts.
+    pub(super) series: Vec<File>,
     /// Its version is the number of the current release.
     pub(super) current: File,
 }
@@ -71,7 +75,7 @@ pub(super) fn digest(path: &str, version: usize) -> u64 {
 }
 
 impl Files {
-    /// Creates the first release, and textures and samples that have `bytes` in all.
+    /// Creates the first release, the series, and textures and samples that have `bytes` in all.
     pub(super) fn create(root: PathBuf, packages: PathBuf, bytes: u64, seed: u64) -> Result<Self> {
         let (mut rng, mut pool) = (Rng::with_seed(seed), vec![0; POOL_BYTES as usize]);
         rng.fill(&mut pool);
@@ -86,8 +90,10 @@ impl Files {
         let (textures, samples) =
             (set("textures", TEXTURE_BYTES, bytes / 5 * 3), set("samples", SAMPLE_BYTES, bytes / 5 * 2));
         let current = File::new("tools/current".into(), 64);
-        let files = Self { root, packages, pool: pool.into(), textures, samples, current };
-        for file in files.textures.iter().chain(&files.samples).chain([&files.current]) {
+        let series =
+            (0..SERIES_FILES).map(|number| File::new(format!("series/{number:04}.dat"), SERIES_FILE_BYTES)).collect();
+        let files = Self { root, packages, pool: pool.into(), textures, samples, series, current };
+        for file in files.textures.iter().chain(&files.samples).chain(&files.series).chain([&files.current]) {
             let path = files.root.join(&file.path);
             fs::create_dir_all(path.with_file_name(""))?;
             fs::write(path, files.content(file, 0))?;

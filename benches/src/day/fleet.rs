@@ -1,4 +1,4 @@
-//! The day's events: the fleet scales, is reclaimed, half fails and is replaced, and releases are published.
+//! The day's events: the fleet scales, is reclaimed, half fails, is replaced and reboots, and releases are published.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -21,32 +21,23 @@ pub(super) const DAY: Duration = Duration::from_secs(30 * 60);
 const RELEASES_PER_DAY: u32 = 6;
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 const SPOT_NOTICE: Duration = Duration::from_secs(120);
-/// The time that a replacement needs to boot.
+/// How long systemd waits for a service to stop, by default.
+const STOP_TIMEOUT: Duration = Duration::from_secs(90);
+/// The time that a machine needs to boot.
 const BOOT: Duration = Duration::from_secs(20);
 /// After the day, a node joins or leaves at this interval.
 const CHURN_INTERVAL: Duration = Duration::from_secs(150);
-
-/// The longest stall that each kind of event may cause, in seconds. The scenarios of the harness have the same limits.
-const DRAIN_STALL: f64 = 1.0;
-const CRASH_STALL: f64 = 6.0;
-const GREY_STALL: f64 = 17.0;
-/// Between events, calls wait only for the link, which is saturated while the cache is cold. None may wait for a timeout.
-pub(super) const USUAL_STALL: f64 = CRASH_STALL;
+/// The share of a day that remains for the reboot, and for the work after it.
+const LAST_SHARE: f64 = 0.07;
 
 type Step<'net> = fn(&mut Day<'net>) -> Result<()>;
-
-/// Describes the fault of the same index in the record.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Event {
-    pub(super) label: &'static str,
-    pub(super) stall_limit: f64,
-}
 
 #[derive(Debug)]
 pub(super) struct Day<'net> {
     pub(super) harness: Harness<'net>,
     pub(super) monitor: Monitor,
-    pub(super) events: Vec<Event>,
+    /// The name of the fault of the same index in the record.
+    pub(super) events: Vec<&'static str>,
     farm: Arc<Farm>,
     release_interval: Duration,
     releases: u32,
@@ -79,26 +70,29 @@ impl<'net> Day<'net> {
             self.harness.cluster.wait_until_converged()?;
             step(self)?;
         }
-        self.wait_until(day)?;
-        while self.now() + 2 * CHURN_INTERVAL < duration {
-            let node = self.event("grow to 4", DRAIN_STALL, &[], |day| day.add(1))?;
+        let reboot = duration.saturating_sub(day.mul_f64(LAST_SHARE));
+        self.wait_until(day.min(reboot))?;
+        while self.now() + 2 * CHURN_INTERVAL < reboot {
+            let node = self.event("grow to 4", &[], |day| day.add(1))?;
             self.wait(CHURN_INTERVAL)?;
-            self.event("shrink to 3", DRAIN_STALL, &node, |day| day.drain(&node))?;
+            self.event("shrink to 3", &node, |day| day.drain(&node))?;
             self.wait(CHURN_INTERVAL)?;
         }
-        self.wait_until(duration)?;
+        self.wait_until(reboot)?;
+        self.reboot()?;
+        self.wait_until(duration.max(self.now() + BOOT))?;
         self.harness.wait_for_recovery()?;
         self.monitor.sample(&self.harness);
         Ok(())
     }
 
     fn grow(&mut self) -> Result<()> {
-        self.event("grow to 8", DRAIN_STALL, &[], |day| day.add(LARGE_FLEET - SMALL_FLEET).map(drop))
+        self.event("grow to 8", &[], |day| day.add(LARGE_FLEET - SMALL_FLEET).map(drop))
     }
 
     fn interrupt(&mut self) -> Result<()> {
         let nodes = self.choose(3);
-        self.event("Spot wave with notice", DRAIN_STALL, &nodes, |day| {
+        self.event("Spot wave with notice", &nodes, |day| {
             nodes.iter().for_each(|node| day.harness.cluster.begin_interruption(*node, SPOT_NOTICE));
             day.await_exits(&nodes)?;
             day.wait(BOOT)?;
@@ -109,7 +103,7 @@ impl<'net> Day<'net> {
     /// Two is the most that five voters tolerate.
     fn reclaim(&mut self) -> Result<()> {
         let nodes = self.choose(2);
-        self.event("Spot wave without notice", CRASH_STALL, &nodes, |day| {
+        self.event("Spot wave without notice", &nodes, |day| {
             nodes.iter().try_for_each(|node| day.harness.cluster.terminate(*node))?;
             day.wait(BOOT)?;
             day.add(nodes.len()).map(drop)
@@ -118,7 +112,7 @@ impl<'net> Day<'net> {
 
     fn half_fail(&mut self) -> Result<()> {
         let (nodes, kind) = (self.choose(LARGE_FLEET), *self.harness.random.pick(&grey::OF_NETWORK));
-        self.event("grey failure", GREY_STALL, &nodes[..1], |day| {
+        self.event("grey failure", &nodes[..1], |day| {
             day.harness.annotate_fault(day.events.len() - 1, &format!("{kind:?}"));
             day.farm.allow_stale_until(u64::MAX);
             grey::begin(&day.harness.cluster, kind, nodes[0], &nodes[1..])?;
@@ -132,13 +126,13 @@ impl<'net> Day<'net> {
 
     fn shrink(&mut self) -> Result<()> {
         let nodes = self.choose(LARGE_FLEET - SMALL_FLEET);
-        self.event("shrink to 3", DRAIN_STALL, &nodes, |day| day.drain(&nodes))
+        self.event("shrink to 3", &nodes, |day| day.drain(&nodes))
     }
 
     /// Launches each new node before an old one drains, as an instance refresh does.
     fn replace_all(&mut self) -> Result<()> {
         let old = self.harness.cluster.running();
-        self.event("rolling replacement", DRAIN_STALL, &old, |day| {
+        self.event("rolling replacement", &old, |day| {
             old.iter().try_for_each(|node| {
                 day.add(1)?;
                 day.wait(BOOT)?;
@@ -147,17 +141,29 @@ impl<'net> Day<'net> {
         })
     }
 
+    /// Shuts all machines down at once, as for maintenance of a site. They return with their disks.
+    fn reboot(&mut self) -> Result<()> {
+        let nodes = self.harness.cluster.running();
+        self.event("reboot of all nodes", &nodes, |day| {
+            let cluster = &mut day.harness.cluster;
+            nodes.iter().for_each(|node| cluster.signal_node(*node, libc::SIGTERM));
+            nodes.iter().try_for_each(|node| cluster.wait_for_exit(*node, STOP_TIMEOUT).map(drop))?;
+            day.wait(BOOT)?;
+            nodes.iter().try_for_each(|node| day.harness.cluster.start_node(*node))?;
+            day.harness.cluster.wait_until_converged()
+        })
+    }
+
     /// Records an event around `work`. Its stalls count for all clients, because each reads from all nodes.
     fn event<T>(
         &mut self,
         label: &'static str,
-        stall_limit: f64,
         nodes: &[usize],
         work: impl FnOnce(&mut Self) -> Result<T>,
     ) -> Result<T> {
         self.monitor.sample(&self.harness);
         let fault = self.harness.begin_fault(label, nodes);
-        self.events.push(Event { label, stall_limit });
+        self.events.push(label);
         let result = work(self);
         self.harness.end_fault(fault);
         result

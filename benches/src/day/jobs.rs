@@ -25,7 +25,7 @@ use super::{
     EXPORT,
     files::{File, Files, digest, release_path},
     import::{Action, Import},
-    models::ChunkRead,
+    models::{BLOCK_BYTES, BlockRead},
 };
 use crate::full::traces::{CHUNK, Zipf};
 
@@ -37,6 +37,10 @@ const FRAME_BYTES: u64 = 512 << 10;
 /// Frames that wait before they are composited.
 const FRAME_BACKLOG: usize = 20;
 const SAMPLES_PER_BATCH: usize = 2;
+/// The consecutive files of one survey, and what it reads of each.
+const SURVEYED_FILES: usize = 12;
+const HEADER_BYTES: u64 = 16 << 10;
+const RECORD_BYTES_MAX: u64 = 48 << 10;
 /// How old a change may be that an open does not see, as docs/consistency.md states for close-to-open.
 const CLOSE_TO_OPEN_US: u64 = 1_000_000;
 /// The same at a node that cannot reach the source: `acregmax` and `serve_stale`.
@@ -61,7 +65,7 @@ struct Shared {
     /// The samples that this epoch has yet to read.
     epoch: Vec<usize>,
     frames: VecDeque<File>,
-    reads: Vec<ChunkRead>,
+    reads: Vec<BlockRead>,
     stale_until_us: u64,
     /// The release that each client is importing.
     importing: HashMap<u16, usize>,
@@ -87,11 +91,11 @@ impl Farm {
         self.shared().importing.values().copied().fold(visible, usize::min)
     }
 
-    pub(super) fn take_reads(&self) -> Vec<ChunkRead> {
+    pub(super) fn take_reads(&self) -> Vec<BlockRead> {
         std::mem::take(&mut self.shared().reads)
     }
 
-    /// Of ten clients, two import each release, five render and three train.
+    /// Of ten clients, two import each release, five render, two train and one surveys.
     pub(super) async fn work(&self, client: Arc<Client>) {
         let (job, mut random) = (Job { farm: self, client: &client }, Random::new(self.seed, client.number.into()));
         let mut imported = None;
@@ -103,7 +107,8 @@ impl Farm {
                         job.import(*imported.insert(release)).await
                     }
                     2..=6 if random.below(7) == 0 => job.render(&mut random).await,
-                    7..=9 => job.train().await,
+                    7 | 8 => job.train().await,
+                    9 if random.below(4) == 0 => job.survey(&mut random).await,
                     _ => Ok(()),
                 };
             }
@@ -200,6 +205,17 @@ impl Job<'_> {
     async fn train(&self) -> Result<(), Failed> {
         for _ in 0..SAMPLES_PER_BATCH {
             self.read_whole(self.farm.next_sample()).await?;
+        }
+        Ok(())
+    }
+
+    /// Reads the header and one unaligned record of consecutive files, as programs do with frames or a cohort's alignments.
+    async fn survey(&self, random: &mut Random) -> Result<(), Failed> {
+        let series = &self.farm.files.series;
+        let (first, position) = (random.below(series.len() as u64) as usize, random.fraction());
+        for file in series.iter().skip(first).take(SURVEYED_FILES) {
+            let start = ((file.size - RECORD_BYTES_MAX) as f64 * position) as u64;
+            self.read(file, vec![0..HEADER_BYTES, start..start + 1 + random.below(RECORD_BYTES_MAX)]).await?;
         }
         Ok(())
     }
@@ -303,13 +319,14 @@ impl Job<'_> {
         is_right.then_some(()).ok_or(Failed)
     }
 
-    /// Adds a read to the trace for the simulated caches. `earlier` has the chunks that this job has read already.
+    /// Adds a read to the trace for the simulated caches. `earlier` has the blocks that this job has read already.
     fn trace(&self, file: u64, size: u64, range: &Range<u64>, earlier: &mut BTreeSet<u64>) {
         let (client, at_us) = (self.client.number, self.client.recorder.now_us());
-        self.farm.shared().reads.extend((range.start / CHUNK..range.end.div_ceil(CHUNK)).map(|index| {
-            let (chunk, start, end) = (file.wrapping_add(index), index * CHUNK, size.min((index + 1) * CHUNK));
+        self.farm.shared().reads.extend((range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES)).map(|index| {
+            let (block, start) = (file.wrapping_add(index), index * BLOCK_BYTES);
+            let end = size.min(start + BLOCK_BYTES);
             let bytes = end.min(range.end) - start.max(range.start);
-            ChunkRead { at_us, client, chunk, size: end - start, bytes, is_repeat: !earlier.insert(chunk) }
+            BlockRead { at_us, client, block, size: end - start, bytes, is_repeat: !earlier.insert(block) }
         }));
     }
 }

@@ -1,4 +1,4 @@
-//! A day of a farm: the whole product under one load, while the fleet scales, is reclaimed and half fails.
+//! A day of a farm: the whole product under one load, while the fleet scales, is reclaimed, half fails and reboots.
 //!
 //! The chaos harness provides the cluster, the kernel clients and the light clients that check consistency. The farm's
 //! own clients work in a second export, which has default options.
@@ -43,7 +43,8 @@ const USERS: u16 = 50;
 const FIRST_USER: u32 = 1_000;
 /// Light clients that run the harness's workloads. They are numbered first.
 const CHECKERS: u16 = 20;
-const KERNELS: u16 = 3;
+const KERNELS: u16 = 4;
+const NFS3_KERNELS: u16 = 2;
 const LEASE: Duration = Duration::from_secs(60);
 const ROUND_TRIP: Duration = Duration::from_millis(20);
 /// Bytes per second of the link to the source, in each direction.
@@ -68,7 +69,7 @@ pub(crate) struct Options {
 /// Runs the day and writes its report.
 ///
 /// # Errors
-/// The lab cannot be set up, the cluster does not converge, or a target is missed.
+/// The lab cannot be set up, the cluster does not converge, or a check fails.
 pub(crate) fn run(options: &Options) -> Result<()> {
     Machine::check();
     let binary = options.binary.as_ref().map(std::fs::canonicalize).transpose().context("--binary")?;
@@ -78,7 +79,14 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let import = Import::new(&packages, &steps)?;
     let net = Net::create()?;
     let lease_seconds = LEASE.as_secs() as u32;
-    let setup = cluster::Options { lease_seconds, has_link: true, second_export: Some(EXPORT), ..Default::default() };
+    let node_options = vec!["--persistent-disks".into()];
+    let setup = cluster::Options {
+        lease_seconds,
+        node_options,
+        has_link: true,
+        second_export: Some(EXPORT),
+        ..Default::default()
+    };
     let mut cluster = Cluster::without_nodes(&net, setup)?;
     binary.into_iter().for_each(|binary| cluster.set_binary(binary));
     cluster.link()?.shape(|calls, replies| {
@@ -102,7 +110,14 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     progress("the clients are waiting for the first nodes");
     fleet::launch(&mut cluster)?;
     let (seconds, clients) = (options.minutes * 60, CHECKERS + CLIENTS);
-    let plan = Plan { seconds, clients, kernels: KERNELS, patience: 1.0, ..Plan::short("farm-day", options.seed) };
+    let plan = Plan {
+        seconds,
+        clients,
+        kernels: KERNELS,
+        nfs3_kernels: NFS3_KERNELS,
+        patience: 1.0,
+        ..Plan::short("farm-day", options.seed)
+    };
     let kernels = KernelClients::boot(&cluster, &plan, kernel_files, &options.out)?;
     let mut day = Day::new(Harness::new(cluster, pool, kernels, recorder, &plan), farm.clone(), &options.out);
     let result = day.run(Duration::from_secs(seconds));
@@ -113,6 +128,6 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let has_passed = run.publish(result.as_ref().err(), &options.out)?;
     println!("\nThe report is {}", options.out.join(page::FILE).display());
     result?;
-    ensure!(has_passed, "a target was missed");
+    ensure!(has_passed, "a check has failed");
     Ok(())
 }

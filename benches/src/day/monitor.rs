@@ -37,8 +37,8 @@ pub(super) struct Sample {
 #[derive(Debug)]
 pub(super) struct Monitor {
     pub(super) samples: Vec<Sample>,
-    /// What each node has read of the harness's own export.
-    other_bytes: BTreeMap<usize, f64>,
+    /// What each process of a node has read of the harness's own export.
+    other_bytes: BTreeMap<u32, f64>,
     /// Where each node's latest metrics are saved.
     directory: PathBuf,
 }
@@ -61,7 +61,7 @@ impl Monitor {
         let (cluster, process) = (&harness.cluster, harness.cluster.pid(node)?);
         let metrics = ServerMetrics(cluster.admin_get(cluster.address(node), "/metrics").ok()?);
         fs::write(self.directory.join(format!("node-{node}.metrics")), &metrics.0).ok()?;
-        self.other_bytes.insert(node, metrics.sum("forebay_source_read_bytes_total", "/data"));
+        self.other_bytes.insert(process, metrics.sum("forebay_source_read_bytes_total", "/data"));
         Some(Usage {
             resident_bytes: resident_bytes(process).ok()? as f64,
             peak_resident_bytes: peak_resident_bytes(process).ok()? as f64,

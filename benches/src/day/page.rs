@@ -22,7 +22,7 @@ pub(super) fn html(part: &Part, timeline: &str) -> String {
     let method: String = part.how.iter().map(|paragraph| format!("<p>{}</p>\n", escape(paragraph))).collect();
     format!(
         "<!doctype html>\n<html lang=\"en\"><meta charset=\"utf-8\"><meta name=\"viewport\" content=\"width=device-width\">\n\
-         <title>{title}</title><style>{STYLE}</style>\n<h1>{title}</h1>\n{timeline}<h2>Targets</h2>\n\
+         <title>{title}</title><style>{STYLE}</style>\n<h1>{title}</h1>\n{timeline}<h2>Checks</h2>\n\
          <table><col width=\"38%\"><col width=\"13%\">\n{targets}</table>\n{tables}<h2>Method</h2>\n{method}</html>\n"
     )
 }

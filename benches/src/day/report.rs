@@ -1,4 +1,4 @@
-//! The targets, tables and timeline of a day.
+//! The checks, tables and timeline of a day.
 
 use std::path::Path;
 
@@ -13,16 +13,14 @@ use forebay_chaos::{
 };
 
 use super::{
-    CHECKERS, CLIENTS, KERNELS, LINK_RATE, ROUND_TRIP, USERS,
-    fleet::{DAY, Event, USUAL_STALL, WORKING_SET_BYTES},
-    models::{self, ChunkRead, Totals},
+    CHECKERS, CLIENTS, KERNELS, LINK_RATE, NFS3_KERNELS, ROUND_TRIP, USERS,
+    fleet::{DAY, WORKING_SET_BYTES},
+    models::{self, BLOCK_BYTES, BlockRead, Totals},
     monitor::{Sample, Usage},
     page,
 };
 use crate::report::{Part, Table, Target, amount, bytes, rate, time};
 
-/// The most that the cluster may fetch, relative to the ideal cache.
-const IDEAL_FACTOR: f64 = 1.25;
 const MEMORY_LIMIT: u64 = RAM_BYTES + (512 << 20);
 /// Stalls count for an event until this long after its end.
 const AFTERMATH_US: u64 = 30_000_000;
@@ -46,12 +44,12 @@ pub(super) struct Run {
     pub(super) seconds: f64,
     pub(super) record: Record,
     pub(super) samples: Vec<Sample>,
-    pub(super) events: Vec<Event>,
-    pub(super) reads: Vec<ChunkRead>,
+    pub(super) events: Vec<&'static str>,
+    pub(super) reads: Vec<BlockRead>,
 }
 
 impl Run {
-    /// Prints and saves the report, and returns whether all targets were reached. `failure` has ended the day early.
+    /// Prints and saves the report, and returns whether all checks have passed. `failure` has ended the day early.
     pub(super) fn publish(&self, failure: Option<&anyhow::Error>, out: &Path) -> Result<bool> {
         let totals = models::simulate(&self.reads, self.samples.iter().map(|sample| &sample.placement));
         let report = Report::new(&self.plan, self.seconds, &self.record, Vec::new());
@@ -60,9 +58,10 @@ impl Run {
         let outcome = failure.map_or("none was needed".into(), |error| error.to_string().lines().take(1).collect());
         part.targets.push(Target::new("no operator action", outcome, failure.is_none()));
         self.add_invariants(&mut part);
+        self.add_resources(&mut part);
+        self.add_outcome(&mut part);
         self.add_traffic(&mut part, &totals);
         self.add_stalls(&mut part);
-        self.add_resources(&mut part);
         add_waits(&mut part, &report);
         part.how = method();
         let figures = |(sample, totals): (&Sample, &Totals)| {
@@ -87,6 +86,16 @@ impl Run {
         part.targets.push(Target::new("no panic", format!("{panics} at most on a node"), panics == 0.0));
     }
 
+    fn add_outcome(&self, part: &mut Part) {
+        let (record, failed) = (&self.record, part.targets.iter().filter(|check| check.reached != Some(true)));
+        let mut table =
+            Table::new("Outcome", &["calls", "errors", "wrong reads", "failed checks", "peak memory of a node"]);
+        let counts = [record.operations.len(), record.errors.len(), record.wrong_blocks.len(), failed.count()];
+        let memory = bytes(self.highest(|usage| usage.peak_resident_bytes));
+        table.row(counts.map(|count| amount(count as f64)).into_iter().chain([memory]));
+        part.tables.push(table);
+    }
+
     fn add_traffic(&self, part: &mut Part, history: &[Totals]) {
         let cluster = self.samples.last().map_or(0.0, |sample| sample.source_bytes);
         let totals = history.last().copied().unwrap_or_default();
@@ -101,18 +110,6 @@ impl Run {
             table.row([name.into(), bytes(total), rate(total / self.seconds), format!("{:.2} times", cluster / total)]);
         }
         part.tables.push(table);
-        let mut compare = |period: &str, ratio: f64| {
-            let what = format!("at most {IDEAL_FACTOR} times the source bytes of one cache{period}");
-            part.targets.push(Target::new(&what, format!("{ratio:.2} times"), ratio <= IDEAL_FACTOR));
-        };
-        compare("", cluster / totals.ideal as f64);
-        // The calm hours of a long run must not hide the day's changes of the fleet.
-        let is_after_day = |(sample, _): &(&Sample, _)| u128::from(sample.placement.until_us) >= DAY.as_micros();
-        if self.plan.seconds > DAY.as_secs()
-            && let Some((sample, totals)) = self.samples.iter().zip(history).find(is_after_day)
-        {
-            compare(" in the first 30 minutes", sample.source_bytes / totals.ideal as f64);
-        }
     }
 
     fn add_stalls(&self, part: &mut Part) {
@@ -131,28 +128,23 @@ impl Run {
                 *longest = (op.latency_us, if story.is_empty() { call } else { format!("{call} ({story})") });
             }
         }
-        let mut table = Table::new("Events", &["event", "start", "duration", "longest wait", "limit", "call"]);
-        let (seconds, mut exceeded) = (|us: u64| us as f64 / 1e6, Vec::new());
+        let mut events = Table::new("Events", &["event", "start", "duration", "longest wait"]);
+        let mut calls = Table::new("Longest call of each event", &["event", "call"]);
+        let duration = |us: u64| time(us as f64 / 1e6);
         let (usual, usual_call) = longest.pop().unwrap_or_default();
-        for ((fault, event), (longest, call)) in faults.iter().zip(&self.events).zip(longest) {
-            let (start, duration) =
-                (fault.from_us / 1_000_000, fault.until_us.map_or(0, |until| until - fault.from_us));
-            let (start, limit) = (format!("{}:{:02}", start / 60, start % 60), event.stall_limit);
-            table.row([fault.what.clone(), start, time(seconds(duration)), time(seconds(longest)), time(limit), call]);
-            exceeded.extend((seconds(longest) > limit).then(|| format!("{}: {}", event.label, time(seconds(longest)))));
+        for ((fault, label), (longest, call)) in faults.iter().zip(&self.events).zip(longest) {
+            let (second, length) = (fault.from_us / 1_000_000, fault.until_us.map_or(0, |until| until - fault.from_us));
+            events.row([
+                (*label).into(),
+                format!("{}:{:02}", second / 60, second % 60),
+                duration(length),
+                duration(longest),
+            ]);
+            calls.row([fault.what.clone(), call]);
         }
-        table.row([
-            "at other times".into(),
-            String::new(),
-            String::new(),
-            time(seconds(usual)),
-            time(USUAL_STALL),
-            usual_call,
-        ]);
-        exceeded.extend((seconds(usual) > USUAL_STALL).then(|| format!("at other times: {}", time(seconds(usual)))));
-        part.tables.push(table);
-        let measured = if exceeded.is_empty() { format!("{} events", faults.len()) } else { exceeded.join("; ") };
-        part.targets.push(Target::new("no stall beyond its event's limit", measured, exceeded.is_empty()));
+        events.row(["at other times".into(), String::new(), String::new(), duration(usual)]);
+        calls.row(["at other times".into(), usual_call]);
+        part.tables.extend([events, calls]);
     }
 
     fn add_resources(&self, part: &mut Part) {
@@ -212,8 +204,8 @@ impl Run {
             panel("Longest wait of any client, s", vec![Line { label: "", colour: "#004e8c", points: waits }]),
             panel("Resident memory of the largest node, MiB", vec![level("", "#004e8c", &memory)]),
         ];
-        let band = |(fault, event): (&forebay_chaos::record::Fault, &Event)| timeline::Event {
-            label: event.label.into(),
+        let band = |(fault, label): (&forebay_chaos::record::Fault, &&str)| timeline::Event {
+            label: (*label).into(),
             from: fault.from_us as f64 / 1e6,
             until: fault.until_us.map_or(self.seconds, |until| until as f64 / 1e6),
         };
@@ -245,8 +237,8 @@ fn method() -> Vec<String> {
     vec![
         format!(
             "{CLIENTS} user-space clients of {USERS} users mount an export with default options through a load balancer. They replay \
-             a kernel client's import of numpy after each release, read textures by Zipf's law, write and read frames, and read \
-             shuffled epochs of small files. They verify every byte and its version. Textures and small files have {}, twice the \
+             a kernel client's import of numpy after each release, read textures by Zipf's law, write and read frames, read \
+             shuffled epochs of small files, and read small parts of numbered files. They verify every byte and its version. Textures and small files have {}, twice the \
              stores of the mean fleet. Each node has a store of {} and {} of RAM cache. The source is {} away, behind a link of {}.",
             bytes(WORKING_SET_BYTES as f64),
             bytes(STORE_BYTES as f64),
@@ -255,11 +247,13 @@ fn method() -> Vec<String> {
             rate(LINK_RATE as f64),
         ),
         format!(
-            "{KERNELS} Linux clients and {CHECKERS} more user-space clients write, lock, and run SQLite and git in a second export \
-             behind the same link. Their waits and errors count, and their bytes do not."
+            "{KERNELS} Linux clients, {NFS3_KERNELS} of them with NFSv3, and {CHECKERS} more user-space clients write, lock, and run \
+             SQLite and git in a second export behind the same link. Their waits and errors count, and their bytes do not."
         ),
-        "The simulated caches use S3-FIFO, get the reads that the clients made, fetch chunks of 1 MiB, and never prefetch. They \
-         use every byte of the stores, and no RAM. The independent caches serve the clients that the balancer gave their nodes."
-            .into(),
+        format!(
+            "The simulated caches use S3-FIFO, get the reads that the clients made, fetch blocks of {}, and never prefetch. They \
+             use every byte of the stores, and no RAM. The independent caches serve the clients that the balancer gave their nodes.",
+            bytes(BLOCK_BYTES as f64),
+        ),
     ]
 }

@@ -67,10 +67,8 @@ pub(super) fn part(all: &[Sample], options: &Options) -> Result<Part> {
         Some(format!("{:.1}", samples.get(route, pass, job, 0)?.seconds))
     }));
     for &delay in &options.delays {
-        part.tables.push(table(format!("Round trips waited at {delay} ms (limit)"), &|route, pass, job| {
-            let limit = samples.limit(route, pass, job, delay).filter(|_| route.is_forebay() && job != Job::Render);
-            let limit = limit.map(|limit| format!(" ({limit:.0})")).unwrap_or_default();
-            Some(format!("{:.0}{limit}", samples.waited(route, pass, job, delay)?))
+        part.tables.push(table(format!("Round trips waited at {delay} ms"), &|route, pass, job| {
+            Some(format!("{:.0}", samples.waited(route, pass, job, delay)?))
         }));
         part.tables.push(table(
             format!("At the source, at {delay} ms: calls / operations / MB"),

@@ -102,12 +102,6 @@ impl Part {
         write(&directory.join("report.md"), &markdown::report(&parts))
     }
 
-    pub(crate) fn target_table(&self) -> Table {
-        let mut table = Table::new("Targets", &["target", "measured", "verdict"]);
-        self.targets.iter().for_each(|it| table.row([it.what.clone(), it.measured.clone(), it.verdict().into()]));
-        table
-    }
-
     fn file(&self, directory: &Path) -> PathBuf {
         directory.join(format!("{}.json", self.name))
     }

@@ -33,6 +33,8 @@ use super::{
 
 /// How long the reset of a connection is repeated. One that crosses with data has the wrong sequence number.
 const RESET_TIME: Duration = Duration::from_secs(20);
+/// Forwarded as well, because NFSv3 clients find the lock manager there.
+const PORT_MAPPER_PORT: u16 = 111;
 
 /// Health check and deregistration settings.
 #[derive(Clone, Copy, Debug)]
@@ -254,7 +256,8 @@ impl Shared {
                 chosen.iter().enumerate().map(|(index, address)| format!("{index} : {address}")).collect();
             let _ = writeln!(
                 rules,
-                "add rule ip balancer choose ip daddr {} tcp dport {} dnat to jhash ip saddr . tcp sport mod {} map {{ {} }}",
+                "add rule ip balancer choose ip daddr {} meta l4proto {{ tcp, udp }} th dport {{ {PORT_MAPPER_PORT}, {} }} \
+                 dnat to jhash ip saddr . th sport mod {} map {{ {} }}",
                 self.frontend.ip(),
                 self.frontend.port(),
                 entries.len(),

@@ -65,6 +65,13 @@ mount_nfs() {
 	fi
 }
 
+# start_statd: starts the services that NFSv3 locks need.
+start_statd() {
+	mount -t tmpfs tmpfs /var/lib/nfs && mkdir -p /var/lib/nfs/sm /var/lib/nfs/sm.bak /run/rpcbind
+	echo "nameserver 127.0.0.1" >/tmp/resolv.conf && mount --bind /tmp/resolv.conf /etc/resolv.conf
+	rpcbind && rpc.statd -L
+}
+
 # await NAME: waits for the test to put a file of that name into this guest's directory.
 await() {
 	while [ ! -e "/run/lab/$1" ]; do sleep 0.05; done

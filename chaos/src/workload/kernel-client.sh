@@ -9,6 +9,7 @@ if [ "$TLS_NAME" ]; then
 	trust_ca farm
 	SERVER=$TLS_NAME OPTIONS=$OPTIONS,xprtsec=tls
 fi
+case $OPTIONS in vers=3*) start_statd ;; esac
 # The first connection may be refused while the balancer discovers its targets.
 for _try in 1 2 3 4 5; do
 	mount -t nfs -o "$OPTIONS,hard,timeo=600,retrans=2,nconnect=$NCONNECT" "$SERVER:/data" /mnt/data && break

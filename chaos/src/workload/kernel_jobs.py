@@ -2,10 +2,10 @@
 # database, a git repository, a render job, and a multipart upload from several clients. A failed job prints
 # `error JOB: WHY`. `jobs` counts successful jobs, and `spoilt` counts bytes that the cluster may have to read from the
 # source again.
-import hashlib, os, sqlite3, struct, subprocess, time
+import contextlib, hashlib, os, sqlite3, struct, subprocess, time
 
 NUMBER, PLACE, KERNELS = (int(os.environ[name]) for name in ("NUMBER", "PLACE", "KERNELS"))
-HOME = "/mnt/data/" + os.environ["JOBS"]
+HOME = "/mnt/data/jobs"
 PART = 256 << 10
 PARTS = 8
 # The time within which a lock must be available again after a node has failed.
@@ -30,7 +30,8 @@ class Database:
     """Pairs of clients insert into one table, which must finally contain every committed row."""
 
     def __init__(self):
-        self.path, self.rows = f"{HOME}/database-{PLACE // 2}", 0
+        # The last clients use NFSv3, so this pairs them with NFSv4 clients.
+        self.path, self.rows = f"{HOME}/database-{PLACE % ((KERNELS + 1) // 2)}", 0
 
     def open(self):
         base = sqlite3.connect(self.path, timeout=LOCK_TIMEOUT, isolation_level=None)
@@ -109,10 +110,12 @@ class Frames:
         for file in range(self.FILES):
             path = f"{self.scene}/texture-{file}"
             if not os.path.exists(path):
-                # Other clients may create it concurrently, with the same content.
+                # Other clients may create it concurrently. Replacing theirs would give its NFSv3 readers ESTALE.
                 with open(f"{path}.{NUMBER}", "wb") as part:
                     part.write(self.texture(file))
-                os.rename(f"{path}.{NUMBER}", path)
+                with contextlib.suppress(FileExistsError):
+                    os.link(f"{path}.{NUMBER}", path)
+                os.unlink(f"{path}.{NUMBER}")
                 made += 64 << 10
         for entry in os.scandir(self.scene):
             name, _, rest = entry.name.partition("-")

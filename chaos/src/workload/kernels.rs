@@ -38,13 +38,7 @@ impl<'net> KernelClients<'net> {
         let mut guests = Vec::new();
         for index in 0..plan.kernels {
             let number = plan.clients + index;
-            let nfs4_kernels = plan.kernels.saturating_sub(plan.nfs3_kernels);
-            // NFSv3 has neither locks nor opens here, so such a client shares no job with others.
-            let (version, place, kernels, jobs) = match index < nfs4_kernels {
-                true => ("4.2", index, nfs4_kernels, "jobs".to_owned()),
-                false if plan.floating => ("3,nolock", 0, 1, format!("jobs-{number}")),
-                false => ("3,nolock,port=2049,mountport=2049", 0, 1, format!("jobs-{number}")),
-            };
+            let version = if index + plan.nfs3_kernels < plan.kernels { "4.2" } else { "3" };
             // The balancer picks a node by the source port, which Linux reuses if it is reserved.
             let ports = if plan.floating { "resvport" } else { "noresvport,proto=tcp" };
             let mut client = KernelClient::new(include_str!("kernel-client.sh"))
@@ -52,11 +46,10 @@ impl<'net> KernelClients<'net> {
                 .file("kernel_jobs.py", include_str!("kernel_jobs.py"))
                 .variable("SERVER", cluster.frontend(number).ip())
                 .variable("OPTIONS", format!("vers={version},{ports}"))
-                .variable("JOBS", jobs)
                 .memory_mb(128)
                 .variable("NUMBER", number)
-                .variable("PLACE", place)
-                .variable("KERNELS", kernels)
+                .variable("PLACE", index)
+                .variable("KERNELS", plan.kernels)
                 .variable("NCONNECT", plan.nconnect)
                 .variable("SEED", plan.seed.wrapping_add(number.into()))
                 .variable("FIRST", files.start)

@@ -1,7 +1,6 @@
 # Increments a counter in a SQLite database until told to stop, on a mount without any options for locks.
-mount -t tmpfs tmpfs /var/lib/nfs && mkdir -p /var/lib/nfs/sm /var/lib/nfs/sm.bak /run/rpcbind /mnt/data
-echo "nameserver 127.0.0.1" >/tmp/resolv.conf && mount --bind /tmp/resolv.conf /etc/resolv.conf
-rpcbind && rpc.statd -L
+start_statd
+mkdir -p /mnt/data
 check "mount" mount -t nfs -o "vers=$VERSION,hard,proto=tcp,$PORTS" "$SERVER:/data" /mnt/data
 exec 9>>/mnt/data/turn
 echo "MARK mounted"

@@ -1,8 +1,6 @@
 # A client of three nodes that have discovered the exports of filer.sh: over NFSv4 at /, and over NFSv3 at /three.
 # PORTS are the nodes' NFS ports.
-mount -t tmpfs tmpfs /var/lib/nfs && mkdir -p /var/lib/nfs/sm /var/lib/nfs/sm.bak /run/rpcbind
-echo "nameserver 127.0.0.1" >/tmp/resolv.conf && mount --bind /tmp/resolv.conf /etc/resolv.conf
-rpcbind && rpc.statd -L
+start_statd
 member() { setpriv --reuid 1002 --regid 8 --clear-groups -- "$@"; }
 # soon COMMAND…: retries for up to 30 s.
 soon() {
