@@ -12,15 +12,15 @@ CARGO ?= cargo
 # Build dependencies. RocksDB's bindings are generated with libclang, which comes with clang.
 BUILD_PACKAGES := gcc g++ libc6-dev make clang
 # Test dependencies: guest kernels with their NFS client, file servers, and the programs that the tests run.
-TEST_PACKAGES := user-mode-linux qemu-system-x86 busybox-static cpio xz-utils zstd kmod nfs-kernel-server nfs-ganesha nfs-ganesha-vfs rpcbind e2fsprogs xfsprogs iproute2 nftables conntrack libfaketime nfs-common krb5-kdc krb5-admin-server krb5-user acl attr nfs4-acl-tools fio git rsync python3 python3-venv sqlite3 procps haproxy keepalived chromium chromium-driver fonts-inter
+TEST_PACKAGES := user-mode-linux qemu-system-x86 busybox-static cpio xz-utils zstd kmod nfs-kernel-server nfs-ganesha nfs-ganesha-vfs rpcbind e2fsprogs xfsprogs iproute2 nftables conntrack libfaketime nfs-common autofs krb5-kdc krb5-admin-server krb5-user acl attr nfs4-acl-tools fio git rsync python3 python3-venv sqlite3 procps haproxy keepalived chromium chromium-driver fonts-inter
 # Dependencies of the deploy/ tests. deploy/tests/setup.sh unpacks most of their tools into the build directory.
 FLEET_PACKAGES := gcc libc6-dev python3 python3-venv user-mode-linux kmod iproute2 nfs-common curl systemd util-linux diffutils qemu-system-x86 dnsmasq-base debootstrap
 # Additional dependencies of the container test. deploy/tests/setup-containers.sh fetches Kubernetes and Helm.
 CONTAINER_PACKAGES := buildah runc openssl ca-certificates
 # Servers and tools for the comparison benchmarks.
 BENCH_PACKAGES := iproute2 nftables conntrack iperf3 nfs-ganesha nfs-ganesha-vfs nfs-ganesha-proxy-v4
-# Additional dependencies of `forebay-benches distance`.
-DISTANCE_PACKAGES := cachefilesd
+# Additional dependencies of `forebay-benches distance` and `applications`.
+DISTANCE_PACKAGES := cachefilesd samtools iverilog squashfs-tools
 
 BUILD := $(or $(CARGO_TARGET_DIR),target)
 # Prefix for cargo commands that prebuilds RocksDB, which cargo would take three times as long to compile.

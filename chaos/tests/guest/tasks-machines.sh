@@ -31,7 +31,7 @@ systemctl() {
 	'start forebay' | 'enable --now forebay') start_node ;;
 	'stop forebay' | 'disable --now forebay') stop_node TERM ;;
 	'restart forebay' | reboot) stop_node TERM && start_node ;;
-	'restart autofs') automount ;;
+	'restart autofs') setsid --wait automount ;;
 	daemon-reload) ;;
 	*) echo "the test lacks: systemctl $*" >&2 && return 1 ;;
 	esac
@@ -46,7 +46,8 @@ apt-get() {
 	[[ $* == 'install ./forebay-'*.deb ]] && systemctl restart forebay
 }
 
-# lose_machine: the node dies, and an empty machine with the same configuration takes its place.
+# lose_machine: the node dies, and an empty machine with the same configuration takes its place. The floating
+# addresses vanish with the old one.
 lose_machine() {
-	stop_node KILL && rm -rf /var/lib/forebay /var/cache/forebay
+	stop_node KILL && ip address flush dev eth0 to 10.0.0.16/28 && rm -rf /var/lib/forebay /var/cache/forebay
 }

@@ -25,17 +25,32 @@ from pathlib import Path
 GIVE_UP_SECONDS = 150
 POLL_SECONDS = 0.3
 
-VARIABLE = [
-    (r"\d{4}-\d\d-\d\dT[\d:.]+Z|\d\d:\d\d:\d\d\.\d+Z", "TIME"),
+# Lines whose presence and order depend on timing, or on which node owns the data. They are not compared.
+OPTIONAL_LINES = [
+    r"",
+    r"(warm|pin|check): .*, at .*",
+    r"\d+ clients? remaining.*",
+    r"node \d+: owns .*",
+    # The rows of `check` for single nodes.
+    r"\d+ ([\d.]+ \w+ ){3}\d+% /.*",
+    # The paths in a trace's summary, and the causes other than the one that the pages stage.
+    r"[\d.]+ s \d+ /\S+",
+    r"[\d.]+ s \d+ \d+ % /\S+ (?!data that was not cached).*",
+]
+
+# What varies between runs in the other lines, and its replacement.
+VARIABLE_TEXT = [
+    (r"(\d{4}-\d\d-\d\dT)?\d\d:\d\d:\d\d\.\d+Z", "TIME"),
     (r"plane-\S+\.copy", "BACKUP"),
-    (r"\b[0-9a-f]{8}[0-9a-f-]*\b", "N"),
+    (r"\b[0-9a-f]{8}[0-9a-f-]*\b|(?<=file_id=)\d+|\d+(?= files? \()", "N"),
     (r"(?<![\d.])\d+\.\d+\.\d+(?![\d.])", "RELEASE"),
-    (r"(?<![\w.])\d+(\.\d+)? ?(µs|ms|s|min)\b", "DURATION"),
+    (r"(?<![\w.])\d+(\.\d+)? ?(µs|ms|s|min)\b|\bdue\b", "DURATION"),
     (r"(?<![\w.])\d+(\.\d+)? ?(B|[kKMG]i?B|bytes)\b", "SIZE"),
-    # Addresses, parts of names, 100 % and the counts that a page relies on must be equal.
-    (r"(?<![\w./=])(?!100 %)\d+(\.\d+)?(?![\w.]*\w| (nodes?|files?|failed|exports)\b)", "N"),
+    # Addresses, parts of names, a number alone, 100% and the counts that a page relies on must be equal.
+    (r"(?<![\w./=])(?!100%|^[\d.]+$)\d+(\.\d+)?(?![\w.]*\w| (nodes?|files?|failed|exports)\b)", "N"),
+    (r"\b(N (file|client))s\b", r"\1"),
+    (r" (from|wait)=\w+|(?<=^Main cause:).*", ""),
     (r"\bleader\b", "voter"),
-    (r"\s+", " "),
 ]
 
 
@@ -82,18 +97,20 @@ def parse(page: Path) -> list[Step]:
     return steps
 
 
-def normalise(line: str) -> str:
+def normalise(lines: list[str]) -> Iterator[str]:
     """Removes what varies between runs: times, IDs, figures, column widths, and which voter is the leader."""
-    for pattern, replacement in VARIABLE:
-        line = re.sub(pattern, replacement, line)
-    return line.strip()
+    for raw in lines:
+        line = " ".join(raw.split())
+        if not any(re.fullmatch(pattern, line) for pattern in OPTIONAL_LINES):
+            for pattern, replacement in VARIABLE_TEXT:
+                line = re.sub(pattern, replacement, line)
+            yield line
 
 
 def is_match(expected: list[str], output: str) -> bool:
-    lines = [normalise(line) for line in expected if line.strip()]
+    lines = normalise(expected)
     pattern = "".join(r"(?:.*\n)*?" if line == "…" else re.escape(line).replace("…", ".*") + "\n" for line in lines)
-    found = "".join(normalise(line) + "\n" for line in output.splitlines() if line.strip())
-    return re.fullmatch(pattern, found) is not None
+    return re.fullmatch(pattern, "".join(line + "\n" for line in normalise(output.splitlines()))) is not None
 
 
 def start(step: Step) -> subprocess.Popen[bytes]:
