@@ -47,7 +47,7 @@ VARIABLE_TEXT = [
     (r"(?<![\w.])\d+(\.\d+)? ?(µs|ms|s|min)\b|\bdue\b", "DURATION"),
     (r"(?<![\w.])\d+(\.\d+)? ?(B|[kKMG]i?B|bytes)\b", "SIZE"),
     # Addresses, parts of names, a number alone, 100% and the counts that a page relies on must be equal.
-    (r"(?<![\w./=])(?!100%|^[\d.]+$)\d+(\.\d+)?(?![\w.]*\w| (nodes?|files?|failed|exports)\b)", "N"),
+    (r"(?<![\w./=-])(?!100%|^[\d.]+$)\d+(\.\d+)?(?![\w.]*\w| (nodes?|files?|failed|exports)\b)", "N"),
     (r"\b(N (file|client))s\b", r"\1"),
     (r" (from|wait)=\w+|(?<=^Main cause:).*", ""),
     (r"\bleader\b", "voter"),
