@@ -12,6 +12,9 @@ use crate::{FileAttributes, Time};
 /// shortest clock tick, so that the values of different ticks never collide.
 pub const CHANGE_OFFSETS: u64 = 500_000;
 
+/// The bytes per second that a source is taken to deliver, as far as its replies do not show otherwise.
+pub const ASSUMED_RATE: f64 = 32e6;
+
 /// The machine name in a node's AUTH_SYS credentials, by which a source that is another Forebay recognises it.
 pub const MACHINE_NAME: &str = "forebay";
 

@@ -252,10 +252,6 @@ pub enum Health {
     Down,
 }
 
-/// Unstable. The bytes per second that a source is taken to deliver, as far as its replies do not show otherwise.
-#[doc(hidden)]
-pub const ASSUMED_RATE: f64 = 32e6;
-
 /// How far away and how busy a source is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -274,7 +270,7 @@ pub struct SourceLoad {
 
 impl SourceLoad {
     pub fn new(round_trip: Duration, is_congested: bool) -> Self {
-        let spare = (ASSUMED_RATE * round_trip.as_secs_f64()) as u64;
+        let spare = (crate::internal::ASSUMED_RATE * round_trip.as_secs_f64()) as u64;
         Self { round_trip, is_congested, spare, is_metered: false }
     }
 }

@@ -39,7 +39,7 @@ impl ExportShare {
     }
 
     /// The export's number, if it has siblings.
-    pub fn among_siblings(&self) -> Option<u64> {
+    pub(crate) fn among_siblings(&self) -> Option<u64> {
         self.has_siblings().then_some(self.number)
     }
 

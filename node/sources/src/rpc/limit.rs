@@ -30,7 +30,7 @@ impl Limit {
     }
 
     /// Records a reply. `is_short`: further calls of its kind wait for the limit, and a higher one could be used.
-    pub fn on_reply(&mut self, is_prompt: bool, is_short: bool) {
+    pub(crate) fn on_reply(&mut self, is_prompt: bool, is_short: bool) {
         let calls = if is_prompt { self.calls + usize::from(is_short) } else { self.calls - 1 };
         self.calls = calls.clamp(self.min, self.max);
     }

@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use forebay_vfs::remote::ASSUMED_RATE;
+use forebay_vfs::internal::ASSUMED_RATE;
 use tokio::time::Instant;
 
 use crate::rpc::lanes::Lane;
@@ -25,7 +25,7 @@ const EXPIRY_MAX: Duration = Duration::from_secs(120);
 const BUSY_ROUND_TRIPS: u32 = 5;
 const BUSY_TIME: Duration = Duration::from_millis(100);
 /// The time of the source's disks is estimated from this many READs of at least this size.
-const SAMPLES: usize = 64;
+const SAMPLES: usize = 48;
 const LARGE_READ: u64 = 512 << 10;
 
 /// An idle latency is the minimum of the current and the previous period of this length. A source that stays slow for
@@ -65,6 +65,8 @@ pub(super) struct Departure {
     /// The bytes in flight, including its own.
     load: u64,
     delivered: u64,
+    /// The latency of the last READ that had ended.
+    previous: Duration,
 }
 
 #[derive(Debug, Default)]
@@ -74,6 +76,8 @@ pub(super) struct Estimate {
     lookups: Option<(Duration, Instant)>,
     /// In bytes per second. `None` before the first READ.
     rate: Option<f64>,
+    /// Its lower bound at the last READ.
+    achieved: f64,
     /// The bytes of all READs so far.
     delivered: u64,
     /// The highest load of a READ that met the target.
@@ -107,7 +111,7 @@ impl Estimate {
     }
 
     pub(super) fn depart(&self, load: u64, now: Instant) -> Departure {
-        Departure { at: now, load, delivered: self.delivered }
+        Departure { at: now, load, delivered: self.delivered, previous: self.last.unwrap_or_default() }
     }
 
     /// Records a READ that has brought `bytes`.
@@ -120,10 +124,13 @@ impl Estimate {
         self.unqueued = if load <= WINDOW_MIN { latency } else { self.unqueued.min(latency) };
         self.last = Some(latency);
         let over = |time: Duration| (self.delivered - departure.delivered) as f64 / time.as_secs_f64().max(1e-6);
-        let (least, most) = (over(latency), over(latency.saturating_sub(self.round_trip())));
+        // Large READs that share a link end in clusters, so most data of those that were in flight may have come earlier.
+        let is_sharing = bytes >= LARGE_READ && load > bytes;
+        let span = if is_sharing { departure.previous.clamp(latency, 2 * latency) } else { latency };
+        let (least, most) = (over(span), over(span.saturating_sub(self.round_trip())));
         let (shown, is_in_time) = (self.rate().max(ASSUMED_RATE).clamp(least, most), latency <= self.target());
         let smoothed = self.rate.filter(|_| is_in_time).map(|rate| least.max(rate + (shown - rate) / 4.0));
-        self.rate = Some(smoothed.unwrap_or(shown));
+        (self.rate, self.achieved) = (Some(smoothed.unwrap_or(shown)), least);
         if is_in_time {
             self.proven = self.proven.max(load);
         }
@@ -159,7 +166,9 @@ impl Estimate {
     /// The bytes of READs that may be in flight.
     pub(super) fn window(&self) -> u64 {
         let ceiling = (GROWTH_MAX * self.proven).clamp(WINDOW_INITIAL, WINDOW_MAX);
-        self.carries(self.target()).clamp(WINDOW_MIN, ceiling)
+        // The rate may be the upper bound, which leaves out the round trip.
+        let achieved = (self.achieved * self.target().as_secs_f64()) as u64;
+        self.carries(self.target().saturating_sub(self.round_trip())).max(achieved).clamp(WINDOW_MIN, ceiling)
     }
 
     /// The bytes in flight that keep the source busy. They can double for as long as more READs get more data.

@@ -153,12 +153,13 @@ impl State {
         let (window, busy_with) = (self.estimate.window(), self.estimate.busy_with());
         let (mut counted, mut queued, mut admitted) = (self.counted(), 0, Vec::new());
         let mut of_delayed = self.in_flight_of(self.delayed);
+        let mut later = Vec::new();
         for (ticket, Waiter { transfer, yields, .. }) in &self.waiting {
             if self.is_delayed(transfer) {
                 admitted.extend((of_delayed < window).then_some(*ticket));
                 of_delayed += transfer.bytes;
-            } else if *yields && counted + queued + transfer.bytes > busy_with && self.has_predecessor(transfer) {
-                continue;
+            } else if *yields && self.has_predecessor(transfer) {
+                later.push((*ticket, transfer.bytes));
             } else if counted < window {
                 admitted.push(*ticket);
                 counted += transfer.bytes;
@@ -166,6 +167,17 @@ impl State {
                 queued += transfer.bytes;
             } else {
                 break;
+            }
+        }
+        // Read-ahead behind other READs gets the room that the rest leaves.
+        for (ticket, bytes) in later {
+            if counted + queued + bytes > busy_with {
+                break;
+            } else if counted < window {
+                admitted.push(ticket);
+                counted += bytes;
+            } else if queued < window {
+                queued += bytes;
             }
         }
         self.queued = queued;
