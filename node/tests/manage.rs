@@ -596,7 +596,7 @@ async fn commands_report_results_and_exit_codes() {
     );
     let check = node.forebay(&["check", "/data/d", "--files"]).await;
     let table = String::from_utf8_lossy(&check.stdout).into_owned();
-    assert_eq!(table.lines().filter(|line| line.contains("100%")).count(), 4, "{table}");
+    assert_eq!(table.lines().filter(|line| line.contains("100%")).count(), 3, "{table}");
     let evict = node.forebay(&["evict", "/data/d", "--match", "f[01]"]).await;
     assert!(stderr(&evict).contains("2 files: 2 chunks, 2.0 MiB evicted"), "{}", stderr(&evict));
     let check = node.forebay(&["check", "/data/d", "--json"]).await;

@@ -1,10 +1,14 @@
 //! The rows of `check` with `files` for a whole cluster: each file with what the owners of its stripes have cached.
 
+use std::sync::Arc;
+
 use forebay_cache::{
     internal::{CheckedFile, FileVersion, Presence, own_presence},
     manage::FileRow,
 };
 use forebay_cluster::rpc::Rpc as _;
+use forebay_exports::source::Source;
+use forebay_server::files::Export;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -27,11 +31,12 @@ pub struct ClusterFile {
 }
 
 pub(super) fn of_node(admin: &Admin, files: &[FileVersion]) -> Vec<Presence> {
-    let sources = admin.network.sources();
-    sources
-        .first()
-        .map(|source| files.iter().map(|file| own_presence(&source.cached, file)).collect())
-        .unwrap_or_default()
+    let cached = |export: &Arc<Export>| match Source::of(&*export.volume)? {
+        Source::Cached(source) => Some(source),
+        Source::Local(_) => None,
+    };
+    let sources: Vec<_> = admin.server.namespace.tree().exports().iter().filter_map(cached).collect();
+    files.iter().map(|file| own_presence(&sources, file)).collect()
 }
 
 /// The rows of these files, and the nodes whose data they lack.

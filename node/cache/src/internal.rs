@@ -1,6 +1,8 @@
 //! What the node needs of a cache beyond its released interface. Unstable: this module is not covered by the
 //! compatibility promise.
 
+use std::sync::Arc;
+
 use tokio::sync::mpsc;
 
 pub use crate::manage::inspection::{CheckedFile, FileVersion, Presence, Verification};
@@ -24,9 +26,11 @@ pub async fn inspect(
     target.inspect(progress, verification, files.map(|files| (files, std::convert::identity))).await;
 }
 
-/// What this node has of the stripes that it owns, of a file in any export.
-pub fn own_presence(source: &CachedSource, file: &FileVersion) -> Presence {
-    source.own_presence(file)
+/// What this node has of the stripes that it owns, of a file in one of these exports.
+pub fn own_presence(sources: &[Arc<CachedSource>], file: &FileVersion) -> Presence {
+    // All exports share the data cache, which may have a file whose attributes are forgotten.
+    let source = sources.iter().find(|source| source.knows(file)).or(sources.first());
+    source.map(|source| source.own_presence(file)).unwrap_or_default()
 }
 
 /// Makes a node of a cluster fetch parts of chunks while `condition` holds, which it must only if all nodes know them.

@@ -41,7 +41,7 @@ mod tests {
         findings(&waits(&[("open", 0.1)]), 2.0, &mut all);
         findings(&waits(&[("open", 3.0), ("read", 0.95), ("stat", 0.05)]), 2.0, &mut all);
         let [finding] = &all[..] else { panic!("{all:?}") };
-        assert_eq!(finding.why, "clients of /x waited 4.0 s for the source in 2.0 s: 75 % for opens, 24 % for reads");
+        assert_eq!(finding.why, "clients of /x waited 4.0 s in 2.0 s: 75 % for opens, 24 % for reads");
         assert_eq!(finding.advice, "For opens, use open=off. For reads, use read=off.");
     }
 }

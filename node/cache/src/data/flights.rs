@@ -118,7 +118,9 @@ impl Plan {
                 None => {
                     let next = ranges.map(|it| it.0.start).filter(|start| *start > at).min();
                     let wanted = at..next.unwrap_or(range.end);
-                    let Some((bytes, _)) = read_cached(cache, &self.chunk, &wanted).await else { return Ok(None) };
+                    let Some((bytes, _)) = Box::pin(read_cached(cache, &self.chunk, &wanted)).await else {
+                        return Ok(None);
+                    };
                     at = wanted.end;
                     bytes
                 }

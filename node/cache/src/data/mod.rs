@@ -346,11 +346,12 @@ impl DataCache {
         let touches = (is_isolated && target.length >= 2 * PART_MAX).then(|| self.touches.record(&target.key));
         let is_exact = touches.is_some_and(|touches| self.reads_exactly(file, &target, touches));
         let prefers_part = is_exact || touches.is_some_and(|touches| self.prefers_part(touches));
-        if prefers_part && let Some(part) = self.part_from_store(&target, &range).await {
+        // The store's futures are boxed, so that they take no memory while the call waits for the source.
+        if prefers_part && let Some(part) = Box::pin(self.part_from_store(&target, &range)).await {
             self.take_unread(file, chunk, blocks);
             return Ok(part);
         }
-        if let Some((part, tier)) = flights::read_cached(&self.cache, &target.key, &range).await {
+        if let Some((part, tier)) = Box::pin(flights::read_cached(&self.cache, &target.key, &range)).await {
             self.take_unread(file, chunk, blocks);
             self.count_sent(if tier == Tier::Ram { Origin::Ram } else { Origin::Nvme }, part.len() as u64);
             return Ok(part);

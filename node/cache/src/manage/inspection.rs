@@ -70,6 +70,10 @@ pub struct Verification {
 }
 
 impl CachedSource {
+    pub(crate) fn knows(&self, file: &FileVersion) -> bool {
+        self.attributes.table.peek(file.key()).is_some()
+    }
+
     /// What this node has of the stripes that it owns.
     pub(crate) fn own_presence(&self, file: &FileVersion) -> Presence {
         self.presence(file, &Stripes(self.context.ownership.ring()))

@@ -324,7 +324,7 @@ mod tests {
                 wasted += 1;
             }
         }
-        assert_eq!(wasted, 2 + 995 / MISS_SHARE);
+        assert_eq!(wasted, AROUND_MISS_MAX / 64 / CHUNK + 995 / MISS_SHARE);
     }
 
     #[tokio::test]

@@ -271,7 +271,9 @@ impl Stream {
         self.next_step = self.next_step.max(steps.end);
         let select = |step: u64| {
             let start = self.run.start.saturating_add(stride.saturating_mul(step - self.steps));
-            let range = start.saturating_sub(MARGIN)..start.saturating_add(length + MARGIN).min(file.size);
+            // The stride is known to within a page over the steps so far, and its error adds up.
+            let margin = MARGIN + MARGIN / 2 * (step - self.steps) / self.steps;
+            let range = start.saturating_sub(margin)..start.saturating_add(length + margin).min(file.size);
             Ahead { range, basis: Basis::Expected, reader: self.run.end, run: (self.origin, step) }
         };
         steps.map(select).take_while(|ahead| !ahead.range.is_empty()).collect()

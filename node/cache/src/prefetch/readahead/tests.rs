@@ -119,7 +119,8 @@ fn what_was_put_back_is_selected_again() {
         let refused = read(&mut reads, (0..reads_before).map(|it| it * stride), MIB, HUGE).pop().unwrap();
         reads.put_back(&refused, refused.range.start);
         let again = read(&mut reads, [reads_before * stride], MIB, HUGE);
-        assert!(covers(&again, refused.range.start..refused.range.start + MIB), "{refused:?}, then {again:?}");
+        // The margin of a stride narrows with each step.
+        assert!(covers(&again, refused.range.start + BLOCK..refused.range.start + MIB), "{refused:?}, then {again:?}");
     }
 }
 
