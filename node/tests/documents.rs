@@ -9,7 +9,7 @@ use std::{
 
 use clap::CommandFactory as _;
 use forebay_node::{
-    cli::Command,
+    cli::internal::Program,
     config::{ExportConfig, FileConfig},
 };
 
@@ -80,7 +80,7 @@ fn markdown_links_resolve() {
 #[test]
 fn every_option_and_key_is_in_the_reference() {
     let options = text("docs/options.md");
-    let command = Command::command();
+    let command = Program::command();
     let serve = command.find_subcommand("serve").unwrap();
     let flags = serve.get_arguments().filter_map(|argument| argument.get_long()).filter(|flag| *flag != "help");
     let missing: Vec<_> = flags.filter(|flag| !options.contains(&format!("--{flag}"))).collect();
@@ -107,7 +107,7 @@ fn every_export_option_is_in_the_reference() {
 #[test]
 fn every_command_is_in_the_reference() {
     let commands = text("docs/commands.md");
-    let all = Command::command();
+    let all = Program::command();
     let missing: Vec<_> = all
         .get_subcommands()
         .filter(|one| !one.is_hide_set() && !commands.contains(&format!("`forebay {}", one.get_name())))

@@ -203,7 +203,9 @@ impl Restore {
             return Ok(Vec::new());
         }
         let count = self.state.fsids.len();
-        self.fsids = Some(count);
+        // Earlier restores have left placeholders.
+        let keys = (1..=count as u32).filter_map(|index| self.state.fsids.key(index));
+        self.fsids = Some(keys.filter(|key| !key.source.is_empty()).count());
         let mut changes = Changes::default();
         for index in count + 1..=count.saturating_add(self.gaps.fsids).min(FSIDS_MAX) {
             changes.put(Table::Fsids, (index as u64).to_be_bytes(), &FsidKey::new("", index as u64));

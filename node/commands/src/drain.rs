@@ -108,7 +108,10 @@ fn follow(epoch: Option<u64>, mut poll: impl FnMut() -> Poll) -> anyhow::Result<
             Ok(progress) => {
                 silence = Duration::ZERO;
                 if let Some(progress) = progress.filter(|it| last.replace(*it) != Some(*it)) {
-                    let data = |(percent, total)| format!(", {percent} % of {} moved", bytes(total as f64));
+                    let data = |(percent, total)| match percent {
+                        0 => format!(", moving {}", bytes(total as f64)),
+                        _ => format!(", {percent} % of {} moved", bytes(total as f64)),
+                    };
                     eprintln!("{} clients remaining{}", progress.clients, progress.moved.map(data).unwrap_or_default());
                 }
             }

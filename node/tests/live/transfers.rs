@@ -75,7 +75,7 @@ async fn restart_moves_nothing_and_drain_moves_the_disk() {
     farm.wait_for_ring();
     // After the restart its chunks are only on its disk.
     let text = run(&farm, 2, &["drain"]);
-    assert!(text.contains("% of") && text.contains("the node has stopped"), "{text}");
+    assert!((text.contains("% of") || text.contains(", moving ")) && text.contains("the node has stopped"), "{text}");
     farm.nodes[2] = None;
     farm.wait_for_ring();
     farm.wait("the others have all chunks", || stored_chunks(&farm, 0) + stored_chunks(&farm, 1) == FILES);

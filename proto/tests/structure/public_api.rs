@@ -123,17 +123,29 @@ fn members(modules: &Modules, path: &[String]) -> Vec<String> {
     relevant.flat_map(|(_, module)| &module.public).filter(|it| it.starts_with(&format!("{name}::"))).cloned().collect()
 }
 
+/// Whether a name belongs to an item of a private module that the crate's `internal` module re-exports. Any other
+/// re-export of it is a name of its own.
+fn is_internal(modules: &Modules, path: &[String], name: &str) -> bool {
+    let has = |module: &[String], name: &String| modules.0.get(module).is_some_and(|it| it.public.contains(name));
+    let item = name.split("::").next().unwrap_or(name);
+    let is_private = path.iter().enumerate().any(|(depth, child)| !has(&path[..depth], child));
+    is_private && has(&[UNSTABLE.into()], &format!("{item} = crate::{}::{item}", path.join("::")))
+}
+
 #[test]
 fn public_names_are_those_of_the_listing() {
     let named = |(folder, modules): (PathBuf, Modules)| {
         (format!("forebay_{}", folder.file_name().expect("a crate has a folder").display()), modules)
     };
     let crates: BTreeMap<_, _> = super::crates(&["proto", "meta", "node", "deploy"]).into_iter().map(named).collect();
-    let mut found = BTreeSet::new();
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/public-api.txt");
+    let (listing, mut found) = (fs::read_to_string(file).expect("the listing exists"), BTreeSet::new());
     for (root, modules) in crates.iter().filter(|(root, _)| !INTERNAL_CRATES.contains(&root.as_str())) {
         for (path, module) in modules.0.iter().filter(|(path, _)| !path.iter().any(|name| name == UNSTABLE)) {
             let prefix = [std::slice::from_ref(root), path].concat().join("::");
-            for name in &module.public {
+            let is_exempt =
+                |name| is_internal(modules, path, name) && !listing.contains(&format!("{prefix}::{name}\n"));
+            for name in module.public.iter().filter(|name| !is_exempt(name)) {
                 found.insert(format!("{prefix}::{name}"));
                 let origin: Vec<String> =
                     name.split(" = ").skip(1).flat_map(|it| it.split("::")).map(Into::into).collect();
@@ -146,9 +158,7 @@ fn public_names_are_those_of_the_listing() {
             }
         }
     }
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/public-api.txt");
-    let (found, listed) =
-        (tally(found.iter().map(String::as_str)), tally(fs::read_to_string(file).expect("the listing exists").lines()));
+    let (found, listed) = (tally(found.iter().map(String::as_str)), tally(listing.lines()));
     let line = |entry: &(String, usize)| format!("{} {}\n", if found.contains(entry) { '+' } else { '-' }, entry.0);
     let changes: String = found.symmetric_difference(&listed).map(line).collect();
     assert!(

@@ -158,7 +158,7 @@ impl Report {
         }
         let options = self.suggested_options.join(",");
         rows.push(("Suggested options", if options.is_empty() { "none; the defaults fit".into() } else { options }));
-        let rows = rows.iter().map(|(name, value)| format!("{name:21}{value}\n"));
+        let rows = rows.iter().map(|(name, value)| format!("{name:23} {value}\n"));
         rows.chain(self.notes.iter().map(|note| format!("\n{note}\n"))).collect()
     }
 }
