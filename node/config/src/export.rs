@@ -716,7 +716,7 @@ mod tests {
             ("/a=nfs://h/x,policy=lax", "read-mostly, close-to-open or strict"),
             ("/a=nfs://h/x,delegations=some", "off, read or on"),
             ("/a=nfs://h/x,delegations=read,policy=strict", "requires delegations=off"),
-            ("/a=nfs://h/x,acregmin=90", "must not exceed"),
+            ("/a=nfs://h/x,acregmin=90,acregmax=60", "must not exceed"),
             ("/a=nfs://h/x,acregmim=3", "did you mean `acregmin`?"),
             ("/a=nfs://h/x,lookupcache=some", "all, positive or none"),
             ("/a=nfs://h/x,connections=17", "1 to 16"),

@@ -174,7 +174,12 @@ async fn one_evict_makes_every_node_read_the_source() {
 
     // More paths than one request takes, in a file from Windows.
     let list = farm.home.path().join("list");
-    fs::write(&list, format!("\u{feff}{}\r\n", "/tree/1\r\n".repeat(1030))).unwrap();
+    let many = farm.home.path().join("tree/many");
+    fs::create_dir(&many).unwrap();
+    (0..1030).for_each(|number| fs::write(many.join(number.to_string()), "").unwrap());
+    run(&farm, 0, &["refresh", "/tree"]);
+    let paths: String = (0..1030).map(|number| format!("/tree/many/{number}\r\n")).collect();
+    fs::write(&list, format!("\u{feff}{paths}\r\n")).unwrap();
     assert!(run(&farm, 0, &["warm", "--files-from", list.to_str().unwrap()]).contains("1030 files"));
     let added = run(&farm, 0, &["export", "add", &format!("/typo={}", farm.source_url("/tre"))]);
     assert!(added.contains("export-not-found"), "{added}");

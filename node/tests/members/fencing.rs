@@ -82,9 +82,11 @@ async fn write4(session: &Session, export: &str, file: &str, text: &str) {
 async fn write_of_a_failed_node_does_not_overwrite_later_writes() {
     let mut farm = Farm::new(3);
     let (v4, v3) = (Path::to(farm.source_address(), true), Path::to(farm.source_address(), false));
+    // Each held WRITE blocks a connection.
+    let options = "no_root_squash,connections=4";
     let exports = [
-        format!("--export=/over4=nfs://{}/tree,no_root_squash", v4.link.address),
-        format!("--export=/over3=nfs3://{}/tree,no_root_squash,mountport={}", v3.link.address, v3.link.address.port()),
+        format!("--export=/over4=nfs://{}/tree,{options}", v4.link.address),
+        format!("--export=/over3=nfs3://{}/tree,{options},mountport={}", v3.link.address, v3.link.address.port()),
     ];
     (0..3).for_each(|node| farm.start_with(node, &exports));
     tokio::task::block_in_place(|| {

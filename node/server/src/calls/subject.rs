@@ -1,5 +1,7 @@
 //! What an operation or a procedure is about, in the same terms for all versions of NFS.
 
+use std::time::Instant;
+
 use bytes::Bytes;
 use forebay_proto::{
     nfs3::{Call, DirOpArgs},
@@ -9,6 +11,7 @@ use forebay_proto::{
         ops::open::{OpenClaim, OpenHow},
     },
 };
+use forebay_telemetry::internal::Notes;
 
 use crate::files::ExportObject;
 
@@ -48,6 +51,15 @@ pub(crate) struct Subject {
     pub(crate) range: Option<(u64, u64)>,
     /// `None` while the operation runs.
     pub(crate) status: Option<Status>,
+}
+
+/// An operation that is being observed.
+#[derive(Debug)]
+pub(crate) struct Observation {
+    pub(crate) subject: Subject,
+    pub(crate) began: Instant,
+    /// The waits that the server has measured.
+    pub(crate) waits: Notes,
 }
 
 impl Subject {

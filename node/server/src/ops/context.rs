@@ -18,6 +18,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::directory_of;
 use crate::traffic::{ClientTraffic, Usage};
 use crate::{
+    calls::subject::Observation,
     connection_load::Admission,
     files::{Caller, Export, ExportObject, Node, Squash},
     server::Server,
@@ -92,7 +93,7 @@ pub struct Context<'a> {
     pub(crate) mutation: Option<InFlight<'a>>,
     /// Some trace may want the call.
     pub(crate) is_traced: bool,
-    pub(super) observation: Option<Box<super::observation::Observation>>,
+    pub(super) observation: Option<Box<Observation>>,
     current: Option<Node>,
     current_stateid: Option<Stateid>,
     saved: Option<(Node, Option<Stateid>)>,

@@ -12,19 +12,11 @@ use crate::{
     calls::{
         lock_waits::LockRequest,
         record::CallRecord,
-        subject::{Change, Rank, Subject},
+        subject::{Change, Observation, Rank, Subject},
     },
     files::{ExportObject, Node},
     slowest::Origin,
 };
-
-#[derive(Debug)]
-pub(crate) struct Observation {
-    subject: Subject,
-    began: Instant,
-    /// The waits that the server has measured.
-    waits: Notes,
-}
 
 impl Context<'_> {
     /// Begins to observe an operation, unless the call has a better description.
