@@ -32,7 +32,7 @@ pub(super) struct Deferred {
     key: ChunkKey,
     placement: Placement,
     uses: Uses,
-    /// `Core::removals` at its admission.
+    /// `Core::removals_of` at its admission.
     removals: u64,
     /// Its bytes on the device.
     footprint: u64,
@@ -193,7 +193,7 @@ impl Store {
             key,
             placement,
             uses: if interval.is_some() { Uses::Several } else { uses },
-            removals: core.removals,
+            removals: core.removals_of(&key),
             footprint: footprint(length),
         })
     }
@@ -215,7 +215,9 @@ impl Store {
             // Without its copy in RAM the chunk may have been removed or replaced meanwhile.
             Some(space) => match self.ram.peek(&chunk.key) {
                 Some(bytes) => self.queue_write(&mut core, chunk, bytes, space),
-                None if core.removals == chunk.removals => self.queue_write(&mut core, chunk, bytes, space),
+                None if core.removals_of(&chunk.key) == chunk.removals => {
+                    self.queue_write(&mut core, chunk, bytes, space)
+                }
                 None => self.metrics.declined_busy.increment(1),
             },
             None => {

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     inherited::MARKER_INDEX,
-    key::{ChunkKey, Placement, Removed},
+    key::{ChunkKey, FIRST_PART, Placement, Removed},
 };
 
 /// A guard that removes a pending chunk if its insertion is cancelled while it waits for queue space.
@@ -186,6 +186,7 @@ impl Store {
     /// Removes a key from `pending` and the index, but not from the RAM tier. Returns the length of its data.
     fn remove_key(&self, core: &mut Core, key: &ChunkKey) -> Option<u64> {
         core.record_removal();
+        core.part_removals += u64::from(key.index >= FIRST_PART);
         let pending = core.take_pending(key).map(|pending| pending.bytes.len() as u64);
         let indexed = core.index.remove(key).map(|chunk| u64::from(chunk.length()));
         if indexed.is_some() {

@@ -146,6 +146,7 @@ impl Writer {
             unpinned_exports: Vec::new(),
             removals: 0,
             synced_removals: 0,
+            part_removals: 0,
             has_missed_removal: false,
             pinned_files: recovered.pinned_files,
             pin_labels: recovered.pin_labels,
