@@ -206,8 +206,14 @@ impl Prefetcher {
     /// The main reason why an operation that lacks these needs must wait.
     fn cause(&self, file: &CachedFile, missing: Needs) -> Option<WaitCause> {
         let is_data = missing.has(Needs::DATA) && (missing == Needs::DATA || file.is_small());
+        // No timeout or policy removes the revalidation of what clients are changing.
+        let is_being_changed = || {
+            let state = file.state();
+            state.epoch > 0 && !state.version.is_stable()
+        };
         Some(match () {
             () if is_data => WaitCause::Data,
+            () if missing.has(Needs::FRESH | Needs::ATTRIBUTES) && is_being_changed() => WaitCause::Mutation,
             () if missing.has(Needs::FRESH) => WaitCause::Open,
             () if missing.has(Needs::ATTRIBUTES) => WaitCause::Expired,
             () if missing.has(Needs::LISTING) => WaitCause::Metadata,

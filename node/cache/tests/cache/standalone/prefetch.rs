@@ -402,4 +402,10 @@ async fn waits_are_attributed_to_their_cause() {
     tokio::time::sleep(2 * TIMEOUT).await;
     client.stat("").await.unwrap();
     assert_eq!(grown(), ["expired"]);
+    let file = client.lookup("tree/d0/f0.x").await.unwrap();
+    client.volume.write(&client.user, &file, 0, "x".into(), true).await.unwrap();
+    grown();
+    tokio::time::sleep(2 * TIMEOUT).await;
+    client.volume.attributes(&client.user, &file).await.unwrap();
+    assert_eq!(grown(), ["mutation"], "nor would it help a file that is being written");
 }
