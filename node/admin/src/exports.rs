@@ -226,7 +226,9 @@ async fn until_claims_have_left(exports: &Exports, source: &str) -> Option<Findi
             return None;
         }
         if record.places.is_empty() {
-            return Some(problems::lost_claims(&format!("they stay at {source}, since no other place has backups")));
+            let advice = "Keep that file server until `forebay status` shows a backup at another place.".into();
+            let stay = problems::lost_claims(&format!("they stay at {source}, since no other place has backups"));
+            return Some(Finding { advice, ..stay });
         }
         if began.elapsed() > CLAIMS_TIMEOUT {
             return Some(problems::lost_claims(&format!("they could not be moved from {source} yet")));

@@ -69,7 +69,7 @@ fn render_savings(day: &Savings) -> String {
         (day.client_bytes.saturating_sub(day.source_bytes) as f64, |part: f64, all: u64| part * 100.0 / all as f64);
     let calls = match day.client_calls.checked_sub(day.source_calls) {
         Some(saved) => format!("{saved} of {} calls", day.client_calls),
-        None => format!("no calls: the sources got {} for {}", day.source_calls, day.client_calls),
+        None => format!("no calls (clients made {}, the sources got {})", day.client_calls, day.source_calls),
     };
     let (time, all) = (duration(day.seconds), bytes(day.client_bytes as f64));
     format!(

@@ -52,8 +52,8 @@ pub(super) fn add(admin: &Admin, findings: &mut Vec<Finding>) {
     findings.extend(recovery.and_then(|recovery| claims_error(recovery)).map(|error| lost_claims(&error)));
     if recovery.is_some_and(|recovery| is_astray(recovery)) {
         let why = "new nodes would not find the cluster's backups, and could form a second cluster".to_owned();
-        let advice =
-            "Put one of the cluster's writable exports, or --backup-to with a URL, in every node's configuration.";
+        let advice = "Put one of the cluster's writable exports, or --backup-to with a URL, in every node's \
+            configuration, and restart the nodes in turn.";
         add_finding(findings, Severity::Warning, "backup-not-configured", why, advice);
     }
     if let Some(cause) = admin.health.unapplied.lock().clone() {

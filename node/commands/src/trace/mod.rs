@@ -44,7 +44,7 @@ pub struct Arguments {
     #[arg(long)]
     client: Option<String>,
     /// Only the calls of this user ID.
-    #[arg(long, value_name = "N", visible_alias = "user")]
+    #[arg(long, value_name = "N", visible_alias = "user", value_parser = user_id)]
     uid: Option<u32>,
     /// Only the calls for this file, or in this directory, as clients see it.
     #[arg(long, value_parser = absolute)]
@@ -63,6 +63,10 @@ pub struct Arguments {
     /// Print JSON lines.
     #[arg(long)]
     json: bool,
+}
+
+fn user_id(text: &str) -> Result<u32, &'static str> {
+    text.parse().map_err(|_| "expected a numeric user ID, as `id -u NAME` prints it on a client")
 }
 
 fn absolute(text: &str) -> Result<String, &'static str> {
