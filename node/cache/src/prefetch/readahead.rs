@@ -30,6 +30,8 @@ const RUN_MIN: u64 = 256 << 10;
 const HOPE: u64 = 4;
 /// A client's parallel reads may arrive out of order by up to this many reads.
 const JITTER: u64 = 16;
+/// A read that is this many reads beyond its run selects nothing. If it is merely early, the skipped ones will.
+const LEAP: u64 = 4;
 /// A stride is predicted after this many distances that agree within `1 / STRIDE_TOLERANCE`, plus the margin.
 const STEPS_MIN: u64 = 2;
 const STRIDE_TOLERANCE: u64 = 50;
@@ -122,14 +124,17 @@ impl ReadStreams {
         }
         self.read.add(&read, file.size);
         let find = |matches: fn(&Stream, &Range<u64>) -> bool| self.streams.iter().rposition(|it| matches(it, &read));
-        let mut stream = match (find(Stream::is_continued_by), || find(Stream::is_next_stride)) {
+        let continued = find(Stream::is_continued_by);
+        let gap = continued.map_or(0, |at| read.start.saturating_sub(self.streams[at].run.end));
+        let is_leap = gap > LEAP * (read.end - read.start);
+        let mut stream = match (continued, || find(Stream::is_next_stride)) {
             (Some(at), _) => self.streams.remove(at).continued(&read),
             (None, by_stride) => match by_stride() {
                 Some(at) => self.streams.remove(at).stepped(read),
                 None => Stream::after(self.streams.last(), read),
             },
         };
-        let mut selected = stream.select_in_run(file);
+        let mut selected = if is_leap { Vec::new() } else { stream.select_in_run(file) };
         selected.extend(stream.select_strides(file));
         if self.streams.len() == STREAMS_MAX {
             self.streams.remove(0);

@@ -47,6 +47,13 @@ fn earned_read_ahead_is_at_most_as_long_as_its_run() {
 }
 
 #[test]
+fn sparse_reads_after_a_dense_run_earn_nothing() {
+    let mut reads = ReadStreams::default();
+    read(&mut reads, (0..8).map(|it| it * MIB), MIB, HUGE);
+    assert_eq!(read(&mut reads, [11 * MIB, 14 * MIB], 256 * KIB, HUGE), []);
+}
+
+#[test]
 fn runs_are_expected_to_be_as_long_as_the_last_two() {
     let mut reads = ReadStreams::default();
     for (number, start) in [900, 17, 400, 100].map(|it| it * MIB).into_iter().enumerate() {
