@@ -125,7 +125,7 @@ farm-day: deps-test ## run a day of a farm in 30 minutes, into bench-results/far
 	$(RELEASED) $(CARGO) build --release --locked -p forebay-node -p forebay-benches --bin forebay --bin forebay-benches
 	$(BUILD)/release/forebay-benches farm-day $(ARGS)
 
-figures: deps-test deps-bench ## measure this commit, and regenerate the tables and charts of benches/README.md (70 minutes after the build)
+figures: deps-test deps-bench ## measure this commit, and regenerate the tables and charts of benches/README.md (100 minutes after the build)
 	@$(call install,$(DISTANCE_PACKAGES))
 	$(RELEASED) $(CARGO) build --release --locked -p forebay-node -p forebay-benches --bin forebay --bin forebay-benches
 	$(BUILD)/release/forebay-benches figures
