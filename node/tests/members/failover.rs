@@ -722,7 +722,9 @@ async fn drain_hands_off_chunks_in_ram() {
     tokio::task::spawn_blocking(move || node.terminate()).await.unwrap();
     assert!(farm.log(1).contains("cache handoff complete"), "{}", farm.log(1));
     read_all(&farm, 2, &names).await;
-    assert_eq!(source_bytes(&farm) - before, 0.0);
+    // The directory's only other file may be prefetched.
+    let fetched = source_bytes(&farm) - before;
+    assert!([0.0, "content".len() as f64].contains(&fetched), "{fetched}");
 }
 
 async fn read_all(farm: &Farm, node: usize, names: &[String]) {

@@ -90,6 +90,8 @@ struct Stream {
     run: Range<u64>,
     bytes: u64,
     has_several_reads: bool,
+    /// Its last read was a [leap](LEAP). A second one in a row belongs to another run.
+    has_leapt: bool,
     /// The lengths of the two runs before it.
     lengths: [u64; 2],
     /// The current run is this many equal strides from the one that began at `origin`.
@@ -127,6 +129,7 @@ impl ReadStreams {
         let continued = find(Stream::is_continued_by);
         let gap = continued.map_or(0, |at| read.start.saturating_sub(self.streams[at].run.end));
         let is_leap = gap > LEAP * (read.end - read.start);
+        let continued = continued.filter(|at| !is_leap || !self.streams[*at].has_leapt);
         let mut stream = match (continued, || find(Stream::is_next_stride)) {
             (Some(at), _) => self.streams.remove(at).continued(&read),
             (None, by_stride) => match by_stride() {
@@ -134,7 +137,8 @@ impl ReadStreams {
                 None => Stream::after(self.streams.last(), read),
             },
         };
-        let mut selected = if is_leap { Vec::new() } else { stream.select_in_run(file) };
+        stream.has_leapt = is_leap && continued.is_some();
+        let mut selected = if stream.has_leapt { Vec::new() } else { stream.select_in_run(file) };
         selected.extend(stream.select_strides(file));
         if self.streams.len() == STREAMS_MAX {
             self.streams.remove(0);
@@ -277,7 +281,7 @@ impl Stream {
         let select = |step: u64| {
             let start = self.run.start.saturating_add(stride.saturating_mul(step - self.steps));
             // The stride is known to within a page over the steps so far, and its error adds up.
-            let margin = MARGIN + MARGIN / 2 * (step - self.steps) / self.steps;
+            let margin = (MARGIN + MARGIN / 2 * (step - self.steps) / self.steps).min(BLOCK / 2);
             let range = start.saturating_sub(margin)..start.saturating_add(length + margin).min(file.size);
             Ahead { range, basis: Basis::Expected, reader: self.run.end, run: (self.origin, step) }
         };

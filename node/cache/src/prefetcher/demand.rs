@@ -209,7 +209,7 @@ impl Prefetcher {
         // No timeout or policy removes the revalidation of what clients are changing.
         let is_being_changed = || {
             let state = file.state();
-            state.epoch > 0 && !state.version.is_stable()
+            state.changing > 0 || state.epoch > 0 && !crate::policy::is_stable(&state.attributes, crate::wall_clock())
         };
         Some(match () {
             () if is_data => WaitCause::Data,

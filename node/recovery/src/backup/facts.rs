@@ -62,7 +62,11 @@ impl Facts {
 
     /// Reads the beginning of a backup. The inner error says why its content is unusable, and what helps.
     pub(crate) async fn read(folder: &Folder, name: &str, key: &RecoveryKey) -> io::Result<Result<Self, String>> {
-        let damaged = |error: &dyn Display| format!("{error}. Remove that file to use an older backup");
+        let unusable = |error: &dyn Display| {
+            format!(
+                "{error}. If a later release wrote it, run that release; otherwise move it aside to use an older one"
+            )
+        };
         let mut head = Vec::new();
         loop {
             let bytes = folder.read(name, head.len() as u64, IO_MAX).await?;
@@ -72,11 +76,10 @@ impl Facts {
                 Err(FormatError::Key) => {
                     return Ok(Err(format!("this node's recovery key does not decrypt it. {KEY_REMEDY}")));
                 }
-                Err(error @ FormatError::Version(_)) => return Ok(Err(error.to_string())),
-                Err(error) => return Ok(Err(damaged(&error))),
+                Err(error) => return Ok(Err(unusable(&error))),
             };
             if facts.is_ok() || bytes.is_empty() || head.len() >= HEAD_MAX {
-                return Ok(facts.map_err(|error| damaged(&error)));
+                return Ok(facts.map_err(|error| unusable(&error)));
             }
         }
     }

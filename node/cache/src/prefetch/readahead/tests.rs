@@ -54,6 +54,14 @@ fn sparse_reads_after_a_dense_run_earn_nothing() {
 }
 
 #[test]
+fn stride_is_found_after_a_long_dense_run() {
+    let mut reads = ReadStreams::default();
+    read(&mut reads, (0..1_000).map(|it| it * MIB), MIB, HUGE);
+    let selected = read(&mut reads, (1..=6).map(|it| (1_000 + 8 * it) * MIB), MIB, HUGE);
+    assert!(covers(&selected, 1_056 * MIB..1_057 * MIB), "{selected:?}");
+}
+
+#[test]
 fn runs_are_expected_to_be_as_long_as_the_last_two() {
     let mut reads = ReadStreams::default();
     for (number, start) in [900, 17, 400, 100].map(|it| it * MIB).into_iter().enumerate() {
