@@ -157,6 +157,7 @@ impl CachedSource {
         seed: u64,
         cluster: Option<ClusterContext>,
     ) -> Arc<Self> {
+        cluster.iter().for_each(|cluster| cluster.search_in(&cache));
         let ownership: Box<dyn ownership::Ownership> = match cluster.clone() {
             Some(cluster) => Box::new(cluster),
             None => Box::new(Standalone(remote.clone())),

@@ -38,6 +38,10 @@ pub struct ClusterContext {
 }
 
 impl ClusterContext {
+    pub(crate) fn search_in(&self, cache: &Arc<forebay_store::Cache>) {
+        self.search.own.get_or_init(|| cache.clone());
+    }
+
     pub fn new(source: Arc<ClusterSource>, chunks: Arc<dyn ChunkPeers>) -> Self {
         let recent = (0..RECENT_SLOTS).map(|_| AtomicU64::new(0)).collect();
         let search = Search::new(source.coherence().clone(), chunks.clone());

@@ -83,6 +83,8 @@ struct Holder {
 pub(crate) struct Search {
     coherence: Arc<Coherence>,
     peers: Arc<dyn ChunkPeers>,
+    /// This node's cache. It is set when that of the export is constructed.
+    pub(super) own: std::sync::OnceLock<Arc<Cache>>,
     /// The nodes that have failed to respond. Each has a task that probes it.
     silent: Mutex<HashSet<NodeId>>,
     /// The nodes that have been late with a chunk, each with the time until which it is left out.
@@ -93,7 +95,21 @@ pub(crate) struct Search {
 impl Search {
     pub(super) fn new(coherence: Arc<Coherence>, peers: Arc<dyn ChunkPeers>) -> Arc<Self> {
         let cross_zone = CrossZoneMeter::new(coherence.clone());
-        Arc::new(Self { coherence, peers, silent: Mutex::default(), slow: Mutex::default(), cross_zone })
+        Arc::new(Self {
+            coherence,
+            peers,
+            own: Default::default(),
+            silent: Mutex::default(),
+            slow: Mutex::default(),
+            cross_zone,
+        })
+    }
+
+    /// A small file's data in any version that this node has, as after a transfer, with that version.
+    pub(super) async fn own_copy(&self, file: u128) -> Option<(u64, Bytes)> {
+        let cache = self.own.get()?;
+        let (version, _) = cache.any_version(file, 0)?;
+        Some((version, cache.get_for_transfer(&ChunkKey { file, version, index: 0 }).await?))
     }
 
     /// Fetches those chunks that other nodes have and that are no longer than `length_max`, each with its version.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use forebay_coherence::coherence::Route;
-use forebay_vfs::remote::{Data, LookupOptions, LookupResult, LookupTarget, RequestContext};
+use forebay_vfs::remote::{Data, LookupOptions, LookupResult, LookupTarget, Purpose, RequestContext};
 
 use super::{ClusterSource, Result};
 use crate::{
@@ -41,6 +41,11 @@ impl ClusterSource {
         let mut found = vec![None; targets.len()];
         if let Some(search) = self.search.get().filter(|_| !wanted.is_empty()) {
             for ((at, wanted), data) in positions.into_iter().zip(&wanted).zip(search.fetch(&wanted, opts.read).await) {
+                // For a client, an outdated copy would cost a second round trip.
+                let data = match data {
+                    None if ctx.purpose == Purpose::Ahead => search.own_copy(wanted.file).await,
+                    data => data,
+                };
                 found[at] = data.map(|(version, bytes)| (wanted.file, version, bytes));
             }
         }

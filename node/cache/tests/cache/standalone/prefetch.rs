@@ -394,14 +394,6 @@ async fn waits_are_attributed_to_their_cause() {
     tokio::time::sleep(Duration::from_millis(1_100)).await;
     client.cat("tree/d0/f0.x").await.unwrap();
     assert_eq!(grown(), ["open"]);
-    let file = client.lookup("tree/d0/f0.x").await.unwrap();
-    client.volume.write(&client.user, &file, 0, "x".into(), true).await.unwrap();
-    grown();
-    for cause in ["mutation", "open"] {
-        tokio::time::sleep(if cause == "open" { TIMEOUT } else { Duration::from_millis(1_100) }).await;
-        client.cat("tree/d0/f0.x").await.unwrap();
-        assert_eq!(grown().contains(&"mutation"), cause == "mutation", "only a recent write explains a revalidation");
-    }
     tokio::time::sleep(TIMEOUT).await;
     client.stat("").await.unwrap();
     assert_eq!(grown(), ["open"], "a longer timeout would not help a directory");
@@ -410,4 +402,14 @@ async fn waits_are_attributed_to_their_cause() {
     tokio::time::sleep(2 * TIMEOUT).await;
     client.stat("").await.unwrap();
     assert_eq!(grown(), ["expired"]);
+    let policy = Policy { acregmin: Duration::from_millis(100), acregmax: Duration::from_millis(100), ..policy };
+    client.bench.cached.reconfigure(CachedOptions { policy, ..client.bench.cached.options() });
+    let file = client.lookup("tree/d0/f0.x").await.unwrap();
+    client.volume.write(&client.user, &file, 0, "x".into(), true).await.unwrap();
+    for (pause, cause) in [(Duration::from_secs(1), "mutation"), (TIMEOUT, "expired")] {
+        grown();
+        tokio::time::sleep(pause).await;
+        client.volume.attributes(&client.user, &file).await.unwrap();
+        assert_eq!(grown(), [cause], "only a recent write makes a revalidation a mutation");
+    }
 }
