@@ -5,6 +5,7 @@
 
 use std::{
     collections::VecDeque,
+    mem::ManuallyDrop,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -27,7 +28,7 @@ const DEFERRED_MAX: usize = 16 << 10;
 pub(super) const DEFERRED_BLOCKS: u32 = (CHUNK_MAX / BLOCK) as u32 + 1;
 
 /// An admitted chunk that waits in RAM for space in the write queue.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct Deferred {
     key: ChunkKey,
     placement: Placement,
@@ -36,25 +37,28 @@ pub(super) struct Deferred {
     footprint: u64,
 }
 
-/// An entry of `Core::offers`, which is removed when this is dropped. That takes the store's lock.
+/// An admitted chunk with its entry in `Core::offers`. Dropping it takes the store's lock, and removes the entry.
 struct Offer<'a> {
     store: &'a Store,
-    key: ChunkKey,
+    chunk: Deferred,
     ticket: u64,
 }
 
 impl Offer<'_> {
-    fn stands(&self, core: &Core) -> bool {
-        core.offers.get(&self.key) == Some(&self.ticket)
+    /// Removes the entry under a lock that is held already. Also returns whether the offer still stood.
+    fn end(self, core: &mut Core) -> (Deferred, bool) {
+        let offer = ManuallyDrop::new(self);
+        (offer.chunk, offer.remove_from(core))
+    }
+
+    fn remove_from(&self, core: &mut Core) -> bool {
+        core.offers.get(&self.chunk.key) == Some(&self.ticket) && core.offers.remove(&self.chunk.key).is_some()
     }
 }
 
 impl Drop for Offer<'_> {
     fn drop(&mut self) {
-        let mut core = self.store.core.lock();
-        if self.stands(&core) {
-            core.offers.remove(&self.key);
-        }
+        self.remove_from(&mut self.store.core.lock());
     }
 }
 
@@ -162,7 +166,7 @@ impl Store {
     /// Offers a chunk that a client is reading or is expected to read, and that has been inserted into RAM.
     pub(crate) async fn offer(&self, key: ChunkKey, bytes: Bytes, placement: Placement, uses: Uses) {
         self.supersede(key.file, key.version);
-        let Some((chunk, offer)) = self.admit(key, bytes.len(), placement, uses) else { return };
+        let Some(offer) = self.admit(key, bytes.len(), placement, uses) else { return };
         let mut space = self.try_reserve(bytes.len());
         if space.is_none() && self.core.lock().deferred.is_empty() {
             let (started, blocks) = (Instant::now(), self.queue_share(bytes.len()));
@@ -170,14 +174,14 @@ impl Store {
             space = waiting.await.ok().and_then(Result::ok);
             self.metrics.waited(started.elapsed());
         }
-        self.queue_or_defer(chunk, &offer, bytes, space);
+        self.queue_or_defer(offer, bytes, space);
     }
 
     /// As [`Store::offer`], without any wait. The chunk has waited in RAM, so its version may not be the current one.
     pub(crate) fn offer_now(&self, key: ChunkKey, bytes: Bytes, placement: Placement) {
-        if let Some((chunk, offer)) = self.admit(key, bytes.len(), placement, Uses::One) {
+        if let Some(offer) = self.admit(key, bytes.len(), placement, Uses::One) {
             let space = self.try_reserve(bytes.len());
-            self.queue_or_defer(chunk, &offer, bytes, space);
+            self.queue_or_defer(offer, bytes, space);
         }
     }
 
@@ -193,7 +197,7 @@ impl Store {
     }
 
     /// Applies the admission policy. Chunks of pinned files are exempt from it.
-    fn admit(&self, key: ChunkKey, length: usize, placement: Placement, uses: Uses) -> Option<(Deferred, Offer<'_>)> {
+    fn admit(&self, key: ChunkKey, length: usize, placement: Placement, uses: Uses) -> Option<Offer<'_>> {
         let mut core = self.core.lock();
         if !self.accepts(&core, length) || core.pending.contains_key(&key) || self.touch(&mut core, &key) {
             return None;
@@ -212,7 +216,7 @@ impl Store {
         core.tickets += 1;
         let (ticket, uses) = (core.tickets, if interval.is_some() { Uses::Several } else { uses });
         core.offers.insert(key, ticket);
-        Some((Deferred { key, placement, uses, footprint: footprint(length) }, Offer { store: self, key, ticket }))
+        Some(Offer { store: self, chunk: Deferred { key, placement, uses, footprint: footprint(length) }, ticket })
     }
 
     fn queue_share(&self, length: usize) -> u32 {
@@ -223,8 +227,9 @@ impl Store {
         Arc::clone(&self.queue_space).try_acquire_many_owned(self.queue_share(length)).ok()
     }
 
-    fn queue_or_defer(&self, chunk: Deferred, offer: &Offer<'_>, bytes: Bytes, space: Option<OwnedSemaphorePermit>) {
+    fn queue_or_defer(&self, offer: Offer<'_>, bytes: Bytes, space: Option<OwnedSemaphorePermit>) {
         let mut core = self.core.lock();
+        let (chunk, has_stood) = offer.end(&mut core);
         if core.health != Health::Healthy {
             return;
         }
@@ -232,7 +237,7 @@ impl Store {
             // Without its copy in RAM the chunk may have been removed or replaced meanwhile.
             Some(space) => match self.ram.peek(&chunk.key) {
                 Some(bytes) => self.queue_write(&mut core, chunk, bytes, space),
-                None if offer.stands(&core) => self.queue_write(&mut core, chunk, bytes, space),
+                None if has_stood => self.queue_write(&mut core, chunk, bytes, space),
                 None => self.metrics.declined_busy.increment(1),
             },
             None => {
@@ -279,14 +284,15 @@ mod tests {
         for (change, changed, is_written) in others.into_iter().chain(own) {
             let cache = without_ram(&formatted(&superblock(64, 16)));
             let store = cache.stores.home(&admitted).unwrap();
-            let (chunk, offer) = store.admit(admitted, 3000, durable(), Uses::One).unwrap();
+            drop(store.admit(admitted, 3000, durable(), Uses::One).unwrap());
+            assert!(store.core.lock().offers.is_empty());
+            let offer = store.admit(admitted, 3000, durable(), Uses::One).unwrap();
             match change {
                 "replace" => cache.replace_in_ram(changed, content(2, 3000), durable()).await,
                 "remove" => drop(cache.remove(&changed).await),
                 _ => drop(cache.remove_file(changed.file).await),
             }
-            store.queue_or_defer(chunk, &offer, content(1, 3000), store.try_reserve(3000));
-            drop(offer);
+            store.queue_or_defer(offer, content(1, 3000), store.try_reserve(3000));
             assert_eq!(cache.get(&admitted).await.is_some(), is_written, "{change} {changed:?}");
             assert!(store.core.lock().offers.is_empty());
         }
