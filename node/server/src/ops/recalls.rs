@@ -41,7 +41,7 @@ use crate::{
 const RECALL_RETRY: Duration = Duration::from_millis(500);
 /// How often a new recall checks whether the holder has a back channel. One that was just adopted is creating its session.
 const BACK_CHANNEL_POLL: Duration = Duration::from_millis(20);
-/// How often a draining node looks for write delegations that remain.
+/// How often a draining node looks for write delegations. An adoption, or a grant that was under way, may add one.
 const RETURN_POLL: Duration = Duration::from_millis(100);
 /// The pause between attempts to resolve the files of adopted write delegations.
 const RESOLVE_RETRY: Duration = Duration::from_millis(200);
@@ -322,7 +322,7 @@ pub(crate) fn recall_vanished(cx: &Context<'_>, put: Option<&FileHandle>) -> boo
 /// Stops granting write delegations, recalls them all, and waits until they are gone.
 pub(crate) async fn recall_writes(server: &Arc<Server>) {
     server.recalls_writes.store(true, Ordering::Release);
-    while !server.files.write_holders().is_empty() {
+    while server.files.delegations().1 > 0 {
         let unrecalled = server.files.delegated(0, 1).into_iter().filter(|info| info.kind == DelegationKind::Write);
         unrecalled.for_each(|info| recall_changed(server, info.node.key()));
         tokio::time::sleep(RETURN_POLL).await;

@@ -214,7 +214,7 @@ impl StateTable {
         self.delegated.reserved_space.load(Ordering::Acquire)
     }
 
-    /// The numbers of read and of write delegations, for metrics.
+    /// The numbers of read and of write delegations.
     pub fn delegations(&self) -> (usize, usize) {
         let Totals { all, writes, .. } = &*self.delegated;
         let writes = writes.load(Ordering::Acquire);
