@@ -98,7 +98,7 @@ struct Holder {
 pub(crate) struct Search {
     coherence: Arc<Coherence>,
     peers: Arc<dyn ChunkPeers>,
-    /// This node's cache. It is set when that of the export is constructed.
+    /// This node's cache. It is set with that of the export, because `ClusterContext::new` takes none.
     pub(super) own: std::sync::OnceLock<Arc<Cache>>,
     /// The nodes that have failed to respond. Each has a task that probes it.
     silent: Mutex<HashSet<NodeId>>,
