@@ -10,6 +10,8 @@ const PANEL: f64 = 130.0;
 const GAP: f64 = 34.0;
 /// Events' labels take this many rows in turn, so that adjacent ones do not overlap.
 const LABEL_ROWS: usize = 3;
+/// The mean width of a character of a label, generously.
+const CHARACTER: f64 = 7.0;
 const TICK_SECONDS: [u32; 8] = [1, 2, 5, 10, 30, 60, 300, 1200];
 
 /// A period of the run, in seconds.
@@ -46,14 +48,15 @@ pub fn draw(title: &str, seconds: f64, events: &[Event], panels: &[Panel]) -> St
     );
     for (number, event) in events.iter().enumerate() {
         let (from, until, row) = (to_x(event.from), to_x(event.until), 42.0 + 15.0 * (number % LABEL_ROWS) as f64);
+        let fits = from + event.label.chars().count() as f64 * CHARACTER < WIDTH;
+        let (x, anchor) = if fits { (from + 3.0, "") } else { (from - 3.0, " text-anchor=\"end\"") };
         let _ = writeln!(
             svg,
             "<rect x=\"{from:.1}\" y=\"{TOP}\" width=\"{:.1}\" height=\"{:.1}\" fill=\"#d33\" opacity=\"0.1\"/>\n\
              <line x1=\"{from:.1}\" x2=\"{from:.1}\" y1=\"{row}\" y2=\"{bottom:.1}\" stroke=\"#d33\" opacity=\"0.4\"/>\n\
-             <text x=\"{:.1}\" y=\"{row}\" fill=\"#a11\">{}</text>",
+             <text x=\"{x:.1}\" y=\"{row}\"{anchor} fill=\"#a11\">{}</text>",
             (until - from).max(1.0),
             bottom - TOP,
-            from + 3.0,
             escape(&event.label)
         );
     }
@@ -97,4 +100,18 @@ fn draw_panel(svg: &mut String, top: f64, panel: &Panel, to_x: &impl Fn(f64) -> 
 /// Escapes text for SVG and HTML, outside attributes.
 pub fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn label_of_a_late_event_stays_inside_the_picture() {
+        let events = [("early", 10.0), ("reboot of all nodes", 91.5)];
+        let events = events.map(|(label, from)| Event { label: label.into(), from, until: from + 1.0 });
+        let svg = draw("", 100.0, &events, &[]);
+        assert!(svg.contains(r##"<text x="155.0" y="42" fill="#a11">early<"##), "{svg}");
+        assert!(svg.contains(r##"<text x="898.8" y="57" text-anchor="end" fill="#a11">reboot"##), "{svg}");
+    }
 }
