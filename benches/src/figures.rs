@@ -48,11 +48,11 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let machine = Machine::now();
     let version = Command::new(forebay_binary()?).arg("--version").output()?.stdout;
     check_build(&machine, String::from_utf8_lossy(&version).trim())?;
-    machine.warnings().iter().for_each(|warning| eprintln!("{warning}"));
     for block in parse(&page)?.0.iter().filter(|block| block.arguments != MACHINE) {
         let directory = directory_of(&options.out, block.arguments);
         if result_in(&directory, &machine).is_err() {
             progress(&format!("forebay-benches {}", block.arguments));
+            Machine::settle();
             // It also fails if it misses a target, which is a result like any other.
             let mut command = Command::new(std::env::current_exe()?);
             command.args(block.arguments.split_whitespace()).arg("--out").arg(&directory).status()?;

@@ -18,7 +18,7 @@ use self::traces::{CHUNK, Pattern, Read, Trace};
 use crate::{
     client::{Client, putfh},
     process::Scratch,
-    report::{Bar, Bars, Chart, Hue, Panel, Part, Table, progress},
+    report::{Bar, Bars, Chart, Hue, Machine, Panel, Part, Table, progress},
     server_metrics::ServerMetrics,
     servers::{CacheSetup, ClusterSetup, EXPORT, Server},
 };
@@ -54,6 +54,7 @@ pub(crate) struct Options {
 
 /// Runs the benchmark, and publishes its table and chart.
 pub(crate) fn run(options: &Options) -> Result<()> {
+    Machine::check();
     let given = options.trace.as_deref().map(Trace::read).transpose()?;
     let labels: Vec<&str> = MODES.map(|mode| mode.0).into_iter().chain(policies::ALL.map(|policy| policy.0)).collect();
     let mut table = Table::new("source bytes for each byte read", &[&["reads"], &labels[..]].concat());

@@ -1,11 +1,13 @@
 //! Records the machine, time and build of a measurement, and conditions that may have disturbed it.
 
-use std::{fs, process::Command, sync::OnceLock};
+use std::{fs, process::Command, sync::OnceLock, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
 /// Load average above which other work is assumed to disturb the results.
 const BUSY_LOAD_AVERAGE: f64 = 0.7;
+/// The load average falls to a twentieth in this time.
+const SETTLE_SECONDS: u32 = 180;
 
 /// Where and when something was measured.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -55,6 +57,13 @@ impl Machine {
         Self::now().warnings().iter().for_each(|warning| eprintln!("{warning}"));
     }
 
+    /// Waits until work that has ended no longer shows in the load average.
+    pub(crate) fn settle() {
+        for _ in (0..SETTLE_SECONDS).take_while(|_| current_load_average() > BUSY_LOAD_AVERAGE) {
+            std::thread::sleep(Duration::from_secs(1));
+        }
+    }
+
     pub(crate) fn describe(&self) -> String {
         let memory = super::bytes(self.memory_bytes as f64);
         format!("{} CPUs ({}), {memory} of memory, Linux {}", self.processors, self.model, self.kernel)
@@ -86,8 +95,10 @@ fn commit() -> String {
 /// Returns the one-minute load average as of the first call, or 0 if it is unavailable.
 fn load_average() -> f64 {
     static BEFORE: OnceLock<f64> = OnceLock::new();
-    *BEFORE.get_or_init(|| {
-        let text = fs::read_to_string("/proc/loadavg").unwrap_or_default();
-        text.split(' ').next().and_then(|first| first.parse().ok()).unwrap_or(0.0)
-    })
+    *BEFORE.get_or_init(current_load_average)
+}
+
+fn current_load_average() -> f64 {
+    let text = fs::read_to_string("/proc/loadavg").unwrap_or_default();
+    text.split(' ').next().and_then(|first| first.parse().ok()).unwrap_or(0.0)
 }
