@@ -180,7 +180,7 @@ fn method_notes(
          Forebay caches the data, while Ganesha's PROXY_V4 forwards every READ. Each round connects to a different \
          node of the cluster."
             .into(),
-        format!("Plain TCP over loopback, measured with {}, is the upper bound for one connection.", loopback.name()),
+        format!("Plain TCP is one connection over loopback, measured with {}.", loopback.name()),
     ];
     notes.extend(candidates.notes.iter().cloned());
     let mut busy = BTreeSet::new();

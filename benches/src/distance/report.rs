@@ -7,7 +7,7 @@ use super::{
     jobs::Job,
     route::{KNFSD_OPTIONS, Pass, Route},
 };
-use crate::report::{Bar, Bars, Chart, Panel, Part, Table, Target, amount, rate};
+use crate::report::{Bar, Bars, Chart, Panel, Part, Table, Target, rate};
 
 /// Three nodes may wait this much longer than one.
 const CLUSTER_ALLOWANCE: f64 = 1.25;
@@ -121,7 +121,7 @@ fn chart(samples: &Samples<'_>, options: &Options, delay: u64) -> Chart {
             options.through.iter().flat_map(|route| route.passes(options).iter().take(2).map(|pass| (*route, *pass)));
         let bar = |(route, pass): (Route, Pass)| {
             let value = samples.waited(route, pass, *job, delay);
-            let text = value.map(|waited| amount(waited.round())).unwrap_or_default();
+            let text = value.map(|waited| format!("{waited:.0}")).unwrap_or_default();
             Bar { label: label(route, pass), hue: route.label().1, value, text }
         };
         Panel::Bars(Bars { title: job.title().into(), bars: rows.map(bar).collect() })
