@@ -75,10 +75,11 @@ impl Report {
                  claim any user ID.",
             );
         }
-        if self.squashes_root == Some(false) {
-            options.push("no_root_squash".to_owned());
-            note(true, "The server trusts root. no_root_squash extends that to all clients; leave it out otherwise.");
-        }
+        // A server that trusts the nodes says nothing about their clients.
+        note(
+            self.squashes_root == Some(false),
+            "The server trusts root. no_root_squash extends that to all clients; leave it out otherwise.",
+        );
         if self.round_trip_ms >= 5.0 {
             options.push("connections=8".to_owned());
             note(true, "The server is distant. For files that rarely change, policy=read-mostly,ro saves round trips.");
@@ -160,5 +161,18 @@ impl Report {
         rows.push(("Suggested options", if options.is_empty() { "none; the defaults fit".into() } else { options }));
         let rows = rows.iter().map(|(name, value)| format!("{name:23} {value}\n"));
         rows.chain(self.notes.iter().map(|note| format!("\n{note}\n"))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn suggestions_do_not_pass_the_nodes_root_access_to_clients() {
+        let mut report = Report { squashes_root: Some(false), demands_reserved_port: Some(true), ..Report::default() };
+        report.suggest(false);
+        assert_eq!(report.suggested_options, ["secure"]);
+        assert!(report.notes[0].contains("no_root_squash"), "{:?}", report.notes);
     }
 }
