@@ -55,7 +55,7 @@ ssh filer 'set -e
 	done
 	echo approved >shots/sq010/notes.txt
 	touch shots/out/frame.0101.exr
-	chgrp -R sq010 shots/sq010; chmod -R o= shots/sq010; chown -R alice shots/out
+	chgrp -R sq010 shots/sq010; chmod o= shots/sq010; chown -R alice shots/out
 	touch /var/lib/nfs/{etab,rmtab}
 	mount -t nfsd nfsd /proc/fs/nfsd
 	exportfs -o rw,no_root_squash,no_subtree_check,fsid=0 10.0.0.0/8:/srv

@@ -28,8 +28,8 @@ of writable sources.";
 
 const RESTORE_EXAMPLES: &str = "\
 Examples:
-  forebay restore --dry-run --recovery-key-file /etc/forebay.recovery /mnt/filer
-  forebay restore --cluster farm --recovery-key-file /etc/forebay.recovery /mnt/filer
+  forebay restore --dry-run --recovery-key-file /etc/forebay.recovery /mnt/filer/vol/shots
+  forebay restore --cluster farm --recovery-key-file /etc/forebay.recovery /mnt/filer/vol/shots
   forebay serve --cluster farm --join n1:2051,n2:2051,n3:2051 --token-file /etc/forebay.token
 
 With --dry-run, it only verifies the backup, which is safe while the cluster runs.
