@@ -722,9 +722,9 @@ async fn drain_hands_off_chunks_in_ram() {
     tokio::task::spawn_blocking(move || node.terminate()).await.unwrap();
     assert!(farm.log(1).contains("cache handoff complete"), "{}", farm.log(1));
     read_all(&farm, 2, &names).await;
-    // The directory's only other file may be prefetched.
-    let fetched = source_bytes(&farm) - before;
-    assert!([0.0, "content".len() as f64].contains(&fetched), "{fetched}");
+    // The directory's only other file may be prefetched, once.
+    let beyond_large = source_bytes(&farm) - f64::from(12 << 20);
+    assert!([0.0, "content".len() as f64].contains(&beyond_large), "{beyond_large}");
 }
 
 async fn read_all(farm: &Farm, node: usize, names: &[String]) {

@@ -135,7 +135,8 @@ fn what_was_put_back_is_selected_again() {
         reads.put_back(&refused, refused.range.start);
         let again = read(&mut reads, [reads_before * stride], MIB, HUGE);
         // The margin of a stride narrows with each step.
-        assert!(covers(&again, refused.range.start + BLOCK..refused.range.start + MIB), "{refused:?}, then {again:?}");
+        let start = refused.range.start.next_multiple_of(BLOCK);
+        assert!(covers(&again, start..start + MIB), "{refused:?}, then {again:?}");
     }
 }
 

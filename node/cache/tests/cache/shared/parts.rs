@@ -7,7 +7,7 @@ use std::{
 
 use forebay_cache::{
     CachedFile, CachedOptions, Consistency,
-    internal::{Verification, inspect},
+    internal::{Verification, inspect, own_presence},
     manage::{Target, progress::Progress},
 };
 use forebay_fixtures::{apply, model::pattern, superuser, virtual_time::seed};
@@ -176,11 +176,13 @@ async fn reader_is_read_ahead_whatever_others_have_read_of_its_file() {
 
 #[apply(in_virtual_time)]
 async fn each_byte_is_counted_once_however_many_readers_wait_for_it() {
-    // A third node would be of an earlier release, which does not count what it sends.
-    let scene = Scene::start(2, options(Consistency::CloseToOpen)).await;
+    // Node 3 would be of an earlier release, which does not count what it sends.
+    let mut scene = Scene::start(2, options(Consistency::CloseToOpen)).await;
+    scene.cluster.join(NodeId(4), options(Consistency::CloseToOpen)).await;
+    scene.cluster.wait_converged().await;
     scene.cluster.upstream.delay_us.store(5_000, Relaxed);
     for offset in (0..SIZE).step_by(MIB as usize) {
-        futures_util::future::join_all((0..12).map(|reader| scene.read(1 + reader % 2, offset, MIB))).await;
+        futures_util::future::join_all([1, 2, 4].repeat(4).into_iter().map(|node| scene.read(node, offset, MIB))).await;
     }
     let nodes = scene.cluster.members.values().map(|node| node.cached.counters().served());
     let served = nodes.reduce(|one, other| one.plus(other)).unwrap();
@@ -212,4 +214,17 @@ async fn verification_names_and_discards_what_differs_from_the_source() {
     scene.cluster.files.write_at("f", 2_100_000, &scene.content[2_100_000..][..1]);
     assert_eq!(verify().await, ["byte 2100000 in RAM of node "]);
     scene.read(1, 0, 3 * MIB).await;
+}
+
+#[apply(in_virtual_time)]
+async fn row_of_a_checked_file_has_the_time_since_its_validation() {
+    let scene = Scene::without_prefetching(1).await;
+    scene.read(1, 0, MIB).await;
+    let (target, (rows, mut checked)) = (scene.target(1).await, tokio::sync::mpsc::channel(1));
+    inspect(&target.select(Default::default()), &Progress::default(), None, Some(&rows)).await;
+    let (sources, files) = ([target.source.clone()], [checked.recv().await.unwrap().version]);
+    let age = || own_presence(&sources, &files)[0].validated.map(|age| age.as_secs());
+    assert_eq!(age(), Some(0));
+    tokio::time::sleep(Duration::from_millis(2_500)).await;
+    assert_eq!(age(), Some(2));
 }
