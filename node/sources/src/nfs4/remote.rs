@@ -28,13 +28,7 @@ remote_source!(Nfs4Source {
     }
 
     async fn locate(&self) -> Result<Option<Referral>, SourceError> {
-        let locating = async {
-            let session = self.engine.any_session().await?;
-            let referral = self.engine.describe(&session).await;
-            let is_resolved = self.engine.file_system.lock().session == Some(session.id);
-            if is_resolved { Ok(referral) } else { Err(SourceError::Unavailable) }
-        };
-        self.engine.with_deadline(locating).await
+        self.engine.with_deadline(self.engine.locate()).await
     }
 
     async fn referral(&self, by: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<Referral, SourceError> {

@@ -57,11 +57,19 @@ struct Directory {
     path: Vec<Bytes>,
 }
 
-/// Walks the server's namespace with one credential.
+/// On whose behalf the server's namespace is walked.
+enum Caller {
+    /// The setup of a session, which ends if that session is lost.
+    Session,
+    /// A request, which continues in the next session.
+    Request(Credential),
+}
+
+/// Walks the server's namespace.
 struct Walker<'a> {
     engine: &'a Engine,
     session: &'a Arc<Session>,
-    credential: Credential,
+    caller: Caller,
 }
 
 impl Walker<'_> {
@@ -72,9 +80,13 @@ impl Walker<'_> {
             ops.push(wire::lookup(name)?);
         }
         ops.extend(then);
-        let request =
-            Request { credential: self.credential.clone(), ..Request::machine(self.engine, Kind::Session, ops) };
-        let mut results = self.engine.call_in(self.session, request).await?;
+        let request = Request::machine(self.engine, Kind::Session, ops);
+        let mut results = match &self.caller {
+            Caller::Session => self.engine.call_in(self.session, request).await?,
+            Caller::Request(credential) => {
+                self.engine.call(Request { credential: credential.clone(), ..request }).await?
+            }
+        };
         for _ in 0..=names.len() {
             match results.next().map_or(Status::ServerFault, |reply| reply.status()) {
                 Status::Ok => {}
@@ -209,22 +221,32 @@ impl Engine {
         Ok(session)
     }
 
-    /// Fetches the properties of the source's file system. Returns the referral if the path leads through one.
-    pub async fn describe(&self, session: &Arc<Session>) -> Option<Referral> {
-        match self.resolve(session, self.machine()).await {
-            Ok(Target::Referral(referral)) => return Some(referral),
-            Ok(Target::Directory(_)) | Err(Failure::Source(_)) => {}
+    /// Fetches the properties of the source's file system. After a failure, the next request tries again.
+    pub async fn describe(&self, session: &Arc<Session>) {
+        let _ = self.referral_in_path(session, Caller::Session).await;
+    }
+
+    /// The referral that the source's path leads through, if any.
+    pub async fn locate(&self) -> Result<Option<Referral>, SourceError> {
+        self.referral_in_path(&self.any_session().await?, Caller::Request(self.machine())).await
+    }
+
+    async fn referral_in_path(&self, session: &Arc<Session>, caller: Caller) -> Result<Option<Referral>, SourceError> {
+        match self.resolve(session, caller).await {
+            Ok(Target::Referral(referral)) => return Ok(Some(referral)),
+            Ok(Target::Directory(_)) => {}
+            Err(Failure::Source(_)) => return Err(SourceError::Unavailable),
             // The path may not exist yet, or be inaccessible to root. User requests will report that.
             Err(Failure::Status(status)) => {
                 let (source, path) = (&self.options.host, &self.path);
                 tracing::warn!(%source, %path, status = status.name(), "cannot look up the source path");
             }
         }
-        None
+        Ok(None)
     }
 
-    async fn resolve(&self, session: &Arc<Session>, credential: Credential) -> Result<Target, Failure> {
-        let target = Walker { engine: self, session, credential }.resolve(&self.path).await;
+    async fn resolve(&self, session: &Arc<Session>, caller: Caller) -> Result<Target, Failure> {
+        let target = Walker { engine: self, session, caller }.resolve(&self.path).await;
         match &target {
             Ok(Target::Directory(directory)) => self.record(session, directory),
             Ok(Target::Referral(_)) | Err(Failure::Status(_)) => self.file_system.lock().session = Some(session.id),
@@ -256,9 +278,10 @@ impl Nfs4Source {
     /// The directory that the source's path names.
     pub(super) async fn root_object(&self, by: &RequestContext) -> Result<ObjectInfo, SourceError> {
         let session = self.engine.any_session().await?;
-        let target = match self.engine.resolve(&session, self.engine.machine()).await {
+        let resolve = |credential| self.engine.resolve(&session, Caller::Request(credential));
+        let target = match resolve(self.engine.machine()).await {
             // The source squashes root, and the path may be open to this user.
-            Err(Failure::Status(Status::Access)) => self.engine.resolve(&session, self.engine.credential(by)).await,
+            Err(Failure::Status(Status::Access)) => resolve(self.engine.credential(by)).await,
             target => target,
         };
         let Target::Directory(directory) = target? else { return Err(SourceError::MOVED) };
@@ -274,7 +297,8 @@ impl Nfs4Source {
         name: &[u8],
     ) -> Result<Referral, SourceError> {
         let session = self.engine.current().await?;
-        let walker = Walker { engine: &self.engine, session: &session, credential: self.engine.credential(by) };
+        let walker =
+            Walker { engine: &self.engine, session: &session, caller: Caller::Request(self.engine.credential(by)) };
         let locations = walker.locations(Some(&dir.handle), &Bytes::copy_from_slice(name)).await?;
         let own = self.engine.file_system.lock().path.clone();
         let root: Vec<Bytes> = locations.root.iter().map(|name| name.as_bytes().clone()).collect();

@@ -7,6 +7,7 @@ use std::{
 };
 
 use forebay_cache::CachedOptions;
+use forebay_server::state::Now;
 use forebay_sources::{
     budget::{Budget, BudgetMode},
     counters::SourceCounters,
@@ -88,4 +89,26 @@ async fn unattended_calls_leave_a_source_idle() {
     assert_eq!(metered.idle_for(), None);
     metered.root(&user(0)).await.unwrap();
     assert!(metered.idle_for().is_some());
+}
+
+/// The source learns of the loss only from the reply to its next call.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn path_is_resolved_in_a_new_session_if_the_server_has_dropped_the_old() {
+    let lab = Lab::default();
+    std::fs::create_dir(lab.path("plain")).unwrap();
+    let running = lab.start().await;
+    let source_of = connection_to(&running, forebay_fixtures::HANG_TIMEOUT);
+    let (source, by) = (source_of("/data"), user(0));
+    let root = source.root(&by).await.unwrap().id;
+    let drop_session = || {
+        let client = running.server.clients.lock().expired(0, Now(u64::MAX)).pop().unwrap();
+        running.server.sessions.remove(&running.server.sessions.of_client(client)[0].id);
+    };
+    drop_session();
+    assert_eq!(source.root(&by).await.map(|root| root.id), Ok(root));
+    let no_referral = source.referral(&by, &root, b"plain").await.err();
+    drop_session();
+    assert_eq!(source.referral(&by, &root, b"plain").await.err(), no_referral);
+    drop_session();
+    assert_eq!(source_of("/data/plain").locate().await.map(|referral| referral.is_some()), Ok(false));
 }
