@@ -78,7 +78,7 @@ impl Report {
         // A server that trusts the nodes says nothing about their clients.
         note(
             self.squashes_root == Some(false),
-            "The server trusts root. no_root_squash extends that to all clients; leave it out otherwise.",
+            "The server trusts root. Give Forebay's export no_root_squash only for clients that need root access.",
         );
         if self.round_trip_ms >= 5.0 {
             options.push("connections=8".to_owned());
