@@ -31,7 +31,6 @@ OPTIONAL_LINES = [
     r"(warm|pin|check): .*, at .*",
     r"\d+ clients? remaining.*",
     r"node \d+: owns .*",
-    r"warning: the calls at node \d+ are missing: timed out",
     # The rows of `check` for single nodes.
     r"\d+ ([\d.]+ \w+ ){3}\d+% /.*",
     # The paths in a trace's summary, and the causes other than the one that the pages stage.
