@@ -227,7 +227,7 @@ impl Engine {
     }
 
     /// The referral that the source's path leads through, if any.
-    pub async fn locate(&self) -> Result<Option<Referral>, SourceError> {
+    pub(super) async fn locate(&self) -> Result<Option<Referral>, SourceError> {
         self.referral_in_path(&self.any_session().await?, Caller::Request(self.machine())).await
     }
 
