@@ -28,7 +28,8 @@ const BOOT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for a command in the machine.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 const TOKEN: &str = "a token for the laboratory";
-const FILES: usize = 8;
+/// Enough files that the machine, one of four nodes, owns some.
+const FILES: usize = 64;
 
 #[test]
 #[ignore = "makes an image and boots it four times, in some minutes: make test-fleet"]

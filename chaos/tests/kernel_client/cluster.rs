@@ -1,6 +1,11 @@
 //! Kernel clients use several nodes of a three-node cluster.
 
-use std::{fs, io::Read as _, path::Path, time::Duration};
+use std::{
+    fs,
+    io::{Read as _, Seek as _, SeekFrom},
+    path::Path,
+    time::Duration,
+};
 
 use anyhow::{Context, Result, ensure};
 use forebay_chaos::lab::{
@@ -10,6 +15,7 @@ use forebay_chaos::lab::{
     server::{Behind, Export, NODES, Server},
     traffic_counter::TrafficCounter,
 };
+use forebay_proto::cluster::STRIPE_BYTES;
 
 use super::{Tree, WRITER, acknowledged, check_outcome, client, pair_at, plain_export, stop_writer, wait_for_acks};
 
@@ -210,19 +216,24 @@ fn exports_are_added_changed_and_removed_under_a_mounted_root() -> Result<()> {
 /// With pNFS, a large file is read directly from its stripe owners, and almost none is proxied by the mounted node.
 #[test]
 fn pnfs_reads_large_file_directly_from_stripe_owners() -> Result<()> {
-    const SIZE: u64 = 320 << 20;
+    const SIZE: u64 = 5 * STRIPE_BYTES;
+    // Placement differs in each run. With 64 stripes in all, a node owns none in fewer than one of 10^10 runs.
+    const HOLE: u64 = 59 * STRIPE_BYTES;
     let net = Net::create()?;
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o755)?;
     let large = data.join("large");
-    let mut random = fs::File::open("/dev/urandom")?.take(SIZE);
-    std::io::copy(&mut random, &mut fs::File::create(&large)?)?;
+    let mut file = fs::File::options().create_new(true).read(true).write(true).open(&large)?;
+    file.seek(SeekFrom::Start(HOLE))?;
+    std::io::copy(&mut fs::File::open("/dev/urandom")?.take(SIZE), &mut file)?;
+    file.seek(SeekFrom::Start(HOLE))?;
     fs::write(data.join("small"), "small")?;
-    let digest = run(std::process::Command::new("sha256sum").arg(&large))?;
+    let digest = run(std::process::Command::new("sha256sum").stdin(file))?;
     let digest = digest.split(' ').next().context("a digest")?;
     let mut server = Server::start_in_cluster(&net, plain_export(&data), 10, Behind::Forebay, 0)?;
     let traffic = TrafficCounter::start(&net, (0..NODES).map(|node| server.pnfs_address_of(node)).collect())?;
     let guest = client(&net, include_str!("../guest/straight.sh")).variable("DIGEST", digest);
+    let guest = guest.variable("HOLE", HOLE).variable("STRIPE", STRIPE_BYTES);
     let mut guest = guest.limit(Duration::from_secs(300)).boot(&net)?;
     guest.wait_for("MARK read")?;
     let count = |name| (0..NODES).map(|node| server.counter(node, name)).collect::<Result<Vec<u64>>>();
@@ -230,7 +241,7 @@ fn pnfs_reads_large_file_directly_from_stripe_owners() -> Result<()> {
     let sent = traffic.bytes()?;
     println!("bytes read per node: {read:?}, with pNFS: {pnfs:?}, sent: {sent:?}\n{}", guest.console());
     ensure!(pnfs.iter().sum::<u64>() >= SIZE / 100 * 95, "too few bytes read with pNFS: {pnfs:?}");
-    ensure!(pnfs.iter().filter(|bytes| **bytes > 0).count() > 1, "pNFS reads used only one node: {pnfs:?}");
+    ensure!(!pnfs.contains(&0), "pNFS reads did not use all nodes: {pnfs:?}");
     ensure!(read[0] - pnfs[0] <= SIZE / 100 * 5, "{} bytes were proxied by the mounted node", read[0] - pnfs[0]);
     // Confirm with packet counters that the mounted node sends little more than its own stripes.
     ensure!(sent[0] <= pnfs[0] + SIZE / 100 * 5, "the mounted node sent {} bytes", sent[0]);

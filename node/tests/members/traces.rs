@@ -76,7 +76,7 @@ async fn trace_spans_client_call_stripe_owner_and_source() {
         farm.start_with(node, &[format!("--otlp=http://{address}"), "--trace-ratio=1".into()]);
     }
     farm.wait_for_ring();
-    let names: Vec<String> = (0..8).map(|number| format!("large-{number}")).collect();
+    let names: Vec<String> = (0..24).map(|number| format!("large-{number}")).collect();
     for name in &names {
         std::fs::write(farm.home.path().join("tree").join(name), vec![7; 1 << 20]).unwrap();
     }
@@ -88,7 +88,7 @@ async fn trace_spans_client_call_stripe_owner_and_source() {
         let replies = run_retrying(&session, read).await;
         assert!(matches!(replies.last(), Some(OpReply::Read(Ok(read))) if read.data.len() == 1 << 20), "{replies:?}");
     }
-    // Other nodes own some of the eight files. Spans are exported within seconds.
+    // Other nodes own some of the files. Spans are exported within seconds.
     farm.wait("a trace that crosses nodes", || collector.path_to_source().is_some());
     let path = collector.path_to_source().unwrap();
     println!("{path:?}");
