@@ -14,6 +14,7 @@ use forebay_telemetry::text::escape;
 use super::{
     doctor::{paragraph_of, require_no_critical},
     node::{Node, fetch},
+    table,
 };
 
 const EXAMPLES: &str = "\
@@ -148,20 +149,16 @@ fn render_fleet(fleet: &FleetStatus) -> String {
 
 fn render_members(members: &Members) -> String {
     let leader = members.leader.map_or("none".to_owned(), |leader| format!("node {leader}"));
-    let mut text = format!(
-        "\n{}  this is node {}  leader {leader}  term {}  log {}  ring {} of {} nodes\n",
+    let rows = members.nodes.iter().cloned().map(|it| {
+        let lease = if it.lease_ms == 0 { "expired".to_owned() } else { format!("{} ms", it.lease_ms) };
+        let lag = it.lag.map_or("-".to_owned(), |lag| lag.to_string());
+        vec![it.node.to_string(), it.state, it.role, lag, it.weight.to_string(), lease, it.zone, it.nfs, it.control]
+    });
+    let table = table::render(&["node", "state", "role", " lag", " weight", "lease", "zone", "nfs", "control"], rows);
+    format!(
+        "\n{}  this is node {}  leader {leader}  term {}  log {}  ring {} of {} nodes\n{table}",
         members.name, members.me, members.term, members.applied, members.ring_epoch, members.ring_members,
-    );
-    text += "node  state     role     lag  weight  lease    zone        nfs                    control\n";
-    for node in &members.nodes {
-        let lease = if node.lease_ms == 0 { "expired".to_owned() } else { format!("{} ms", node.lease_ms) };
-        let lag = node.lag.map_or("-".to_owned(), |lag| lag.to_string());
-        text += &format!(
-            "{:<4}  {:<8}  {:<5}  {lag:>5}  {:>6}  {lease:<7}  {:<10}  {:<21}  {}\n",
-            node.node, node.state, node.role, node.weight, node.zone, node.nfs, node.control,
-        );
-    }
-    text
+    )
 }
 
 /// Formats a duration in a unit that suits its length.
@@ -178,6 +175,38 @@ pub(super) fn duration(seconds: u64) -> String {
 mod tests {
     use super::*;
     use forebay_assembly::fleet::FailingCallStatus;
+
+    #[test]
+    fn long_values_keep_the_columns_of_the_members_aligned() {
+        let member = |role: &str, zone: &str, nfs: &str| forebay_admin::cluster::Member {
+            node: 1,
+            state: "serving".into(),
+            role: role.into(),
+            lag: None,
+            weight: 64,
+            lease_ms: 2_900,
+            zone: zone.into(),
+            nfs: nfs.into(),
+            control: "control".into(),
+        };
+        let nodes = vec![
+            member("voter", "", "10.0.0.1:2049"),
+            member("learner", "ap-southeast-2a", "[2001:db8:1234:5678::1]:2049"),
+        ];
+        let members = Members {
+            name: "farm".into(),
+            me: 1,
+            leader: None,
+            term: 1,
+            applied: 1,
+            ring_epoch: 1,
+            ring_members: 2,
+            nodes,
+        };
+        let text = render_members(&members);
+        let last_columns: Vec<_> = text.lines().filter_map(|line| line.find("control")).collect();
+        assert_eq!(last_columns, [last_columns[0]; 3], "{text}");
+    }
 
     #[test]
     fn status_is_rendered_as_text() {
@@ -251,7 +280,7 @@ mod tests {
         );
         assert!(text.contains("export   /a       rw  file:///srv"), "{text}");
         assert!(text.contains("farm  this is node 2  leader node 1  term 4"), "{text}");
-        assert!(text.contains("1     serving   voter"), "{text}");
+        assert!(text.contains("1     serving  voter"), "{text}");
         assert!(text.contains("backup   /a  7 s ago  900 bytes  outdated  FAILED: the source refuses root"), "{text}");
         assert!(text.contains("machine  i-1  spot  eu-west-1a  at risk of interruption"), "{text}");
         assert!(text.contains("group    -  -") && text.contains("denied for 2 min: the role may not"), "{text}");
