@@ -3,6 +3,7 @@
 use std::{
     fs,
     io::{Read as _, Seek as _, SeekFrom},
+    os::unix::fs::FileExt as _,
     path::Path,
     time::Duration,
 };
@@ -218,22 +219,25 @@ fn exports_are_added_changed_and_removed_under_a_mounted_root() -> Result<()> {
 fn pnfs_reads_large_file_directly_from_stripe_owners() -> Result<()> {
     const SIZE: u64 = 5 * STRIPE_BYTES;
     // Placement differs in each run. With 64 stripes in all, a node owns none in fewer than one of 10^10 runs.
-    const HOLE: u64 = 59 * STRIPE_BYTES;
+    const SPARSE: u64 = 59 * STRIPE_BYTES;
     let net = Net::create()?;
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o755)?;
     let large = data.join("large");
     let mut file = fs::File::options().create_new(true).read(true).write(true).open(&large)?;
-    file.seek(SeekFrom::Start(HOLE))?;
+    for offset in (0..SPARSE).step_by(STRIPE_BYTES as usize) {
+        file.write_all_at(format!("{offset}\n").as_bytes(), offset)?;
+    }
+    file.seek(SeekFrom::Start(SPARSE))?;
     std::io::copy(&mut fs::File::open("/dev/urandom")?.take(SIZE), &mut file)?;
-    file.seek(SeekFrom::Start(HOLE))?;
+    file.seek(SeekFrom::Start(SPARSE))?;
     fs::write(data.join("small"), "small")?;
     let digest = run(std::process::Command::new("sha256sum").stdin(file))?;
     let digest = digest.split(' ').next().context("a digest")?;
     let mut server = Server::start_in_cluster(&net, plain_export(&data), 10, Behind::Forebay, 0)?;
     let traffic = TrafficCounter::start(&net, (0..NODES).map(|node| server.pnfs_address_of(node)).collect())?;
     let guest = client(&net, include_str!("../guest/straight.sh")).variable("DIGEST", digest);
-    let guest = guest.variable("HOLE", HOLE).variable("STRIPE", STRIPE_BYTES);
+    let guest = guest.variable("SPARSE", SPARSE).variable("STRIPE", STRIPE_BYTES);
     let mut guest = guest.limit(Duration::from_secs(300)).boot(&net)?;
     guest.wait_for("MARK read")?;
     let count = |name| (0..NODES).map(|node| server.counter(node, name)).collect::<Result<Vec<u64>>>();
