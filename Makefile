@@ -54,7 +54,7 @@ if (($${#missing[@]})); then \
   apt-get -q install -y --no-install-recommends -o "DPkg::Path=$$quiet:/usr/sbin:/usr/bin:/sbin:/bin" "$${missing[@]}"; fi
 endef
 
-.PHONY: help demo check check-unlocked check-releases test test-long build-tests test-fleet test-kernels pictures simulate nextest bench bench-distance farm-day figures dist licenses fmt deps-build deps-test deps-fleet deps-containers deps-bench deps-dist cargo
+.PHONY: help demo check check-unlocked test test-long build-tests test-fleet test-kernels pictures simulate nextest bench bench-distance farm-day figures dist licenses fmt deps-build deps-test deps-fleet deps-containers deps-bench deps-dist cargo
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -84,10 +84,7 @@ check-unlocked: deps-build ## check that the workspace compiles with the newest 
 	git ls-files -z -- ':!Cargo.lock' | xargs -0 cp -p --parents -t $(BUILD)/unlocked/source
 	$(call WITH_ROCKSDB,0); $(CARGO) check --workspace --manifest-path $(BUILD)/unlocked/source/Cargo.toml --target-dir $(BUILD)/unlocked
 
-check-releases: deps-build ## check that programs written against each release still compile
-	$(call WITH_ROCKSDB,0); CARGO=$(CARGO) chaos/check-releases $(BUILD)/releases
-
-test-long: build-tests deps-containers $(if $(ONLY),,check-unlocked check-releases) ## run the other tests: repeats on more kernels, real servers, Terraform, containers, and upgrade and rollback
+test-long: build-tests deps-containers $(if $(ONLY),,check-unlocked) ## run the other tests: repeats on more kernels, real servers, Terraform, containers, and upgrade and rollback
 	$(TESTED) FOREBAY_PREVIOUS=$${FOREBAY_PREVIOUS:-$$(CARGO=$(CARGO) chaos/previous-release $(BUILD)/previous)}; \
 	  export FOREBAY_PREVIOUS; $(NEXTEST) --ignore-default-filter -E 'not default()' $(ONLY)
 

@@ -35,8 +35,6 @@ pub enum Command {
     Scale(ScaleArgs),
     /// Check the performance targets: latency under load, fairness and memory per file.
     Targets(Common),
-    /// Repeat benchmarks that other systems have published.
-    Published(Common),
     /// Run the load generator against any NFSv4.1 server. `sequential_write` overwrites the file!
     Load(LoadArgs),
     /// Measure the cache: cold, warm and restarted reads, source calls for small files, RAM and NVMe throughput.
@@ -140,15 +138,6 @@ pub enum Command {
         #[arg(long, default_value_t = 2.0)]
         seconds: f64,
         /// Measurements of each kind
-        #[arg(long, default_value_t = 5)]
-        rounds: usize,
-    },
-    /// Compare copying and zero-copy methods of sending on a socket.
-    Sending {
-        /// Duration of each measurement
-        #[arg(long, default_value_t = 0.5)]
-        seconds: f64,
-        /// Measurements of each method and size
         #[arg(long, default_value_t = 5)]
         rounds: usize,
     },
@@ -273,11 +262,6 @@ impl Common {
     /// Returns a plan for only those measurements that have targets.
     pub fn targets(&self) -> suites::Plan {
         suites::Plan { targets_only: true, ..self.plan(&[Name::Latency, Name::Clients, Name::Entries]) }
-    }
-
-    /// Returns a plan for the `published` part.
-    pub fn published(&self) -> suites::Plan {
-        self.plan(&[Name::Published])
     }
 }
 

@@ -128,46 +128,6 @@ fn receive(mut stream: TcpStream) -> Result<f64> {
     }
 }
 
-/// Returns the median time of `times` plain TCP exchanges of `request` and `reply` bytes, which is a lower bound for an
-/// RPC of that size. `link` adds an emulated link with this delay and bytes per second.
-///
-/// # Errors
-/// Fails if the connection fails.
-pub fn exchange(link: Option<(Duration, u64)>, request: usize, reply: usize, times: usize) -> Result<Duration> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-    let mut address = listener.local_addr()?;
-    // Use a private link, since other processes might still connect through a shared one.
-    let private = link.map(|_| Link::to(&[address])).transpose()?;
-    if let (Some(private), Some((delay, bytes_per_s))) = (&private, link) {
-        private.shape_replies(delay, bytes_per_s);
-        address = private.address;
-    }
-    let mut client = TcpStream::connect(address)?;
-    client.set_nodelay(true)?;
-    client.set_read_timeout(Some(REPLY_TIMEOUT))?;
-    let (mut server, _) = listener.accept()?;
-    server.set_nodelay(true)?;
-    std::thread::scope(|scope| {
-        scope.spawn(move || {
-            let (mut received, payload) = (vec![0; request], vec![7; reply]);
-            // The loop ends when the connection closes.
-            while server.read_exact(&mut received).is_ok() && server.write_all(&payload).is_ok() {}
-        });
-        let (payload, mut received) = (vec![7; request], vec![0; reply]);
-        let mut once = || {
-            let started = Instant::now();
-            client.write_all(&payload)?;
-            client.read_exact(&mut received)?;
-            anyhow::Ok(started.elapsed().as_secs_f64())
-        };
-        // The first exchange is a warm-up.
-        let samples = (0..=times).map(|_| once()).collect::<Result<Vec<_>>>();
-        client.shutdown(Shutdown::Both)?;
-        let seconds = median(samples?.into_iter().skip(1)).context("no round trip completed")?;
-        Ok(Duration::from_secs_f64(seconds))
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

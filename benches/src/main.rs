@@ -26,12 +26,10 @@ mod operations;
 mod pattern;
 mod peer;
 mod process;
-mod published;
 mod raft;
 mod report;
 mod scale;
 mod schedule;
-mod sending;
 mod server_metrics;
 mod servers;
 mod simulation;
@@ -62,7 +60,6 @@ fn main() -> Result<()> {
         Command::Compare(args) => suites::run(&args.plan()?),
         Command::Scale(args) => suites::run(&args.plan()),
         Command::Targets(args) => suites::run(&args.targets()),
-        Command::Published(args) => suites::run(&args.published()),
         Command::Load(args) => load(&args),
         Command::Cached { quick, only, minutes } => cached::run(quick, &only, minutes),
         Command::Memory { files } => memory::run(files),
@@ -87,7 +84,6 @@ fn main() -> Result<()> {
         }
         Command::Cluster { files, rounds } => cluster::run(files, rounds),
         Command::Encrypted { seconds, rounds } => encrypted::run(Duration::try_from_secs_f64(seconds)?, rounds),
-        Command::Sending { seconds, rounds } => sending::run(Duration::try_from_secs_f64(seconds)?, rounds),
         Command::PeerNode { way, home } => peer::node(way, &home),
         Command::KnownFiles { files } => scale::entries::process(files),
     }

@@ -8,7 +8,6 @@ use anyhow::{Result, bail};
 
 use crate::{
     compare::{self, cold, failover},
-    published,
     report::{Machine, Name, Part, progress},
     scale::{clients, connections, cores, entries, latency, nodes},
 };
@@ -58,6 +57,5 @@ fn measure(name: Name, plan: &Plan) -> Result<Part> {
         Name::Cores => cores::run(quick),
         Name::Nodes => nodes::run(quick),
         Name::Entries => entries::run(quick, targets_only),
-        Name::Published => published::run(quick),
     }
 }

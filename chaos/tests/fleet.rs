@@ -16,8 +16,9 @@ use forebay_chaos::lab::{
     namespace::enter,
     net::Net,
 };
-use forebay_sources::nfs4::vector::{ReadAt, VectorClient};
-use forebay_vfs::Credentials;
+use forebay_client::{Session, SessionOptions};
+use forebay_fixtures::{ops, run_retrying};
+use forebay_proto::nfs4::{OpReply, Stateid};
 
 const SPOT: usize = 3;
 /// Lifecycle hook timeout without a heartbeat.
@@ -203,17 +204,18 @@ fn check_all_serve(fleet: &Cluster<'_>) -> Result<()> {
 }
 
 fn read(fleet: &Cluster<'_>, node: usize, name: &str) -> Result<Vec<u8>> {
-    let (address, clients) = (fleet.address(node).to_string(), fleet.client_namespace().to_owned());
+    let (address, clients) = (fleet.address(node), fleet.client_namespace().to_owned());
     // Use a temporary thread, because entering a namespace is permanent.
     let reading = move || {
         enter(&clients)?;
         tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-            let root = Credentials { uid: 0, gid: 0, groups: [].into() };
-            let client = VectorClient::connect(&address, 2049, "/data", root).await?;
-            let request = ReadAt { path: name.to_owned(), offset: 0, count: 64 };
-            let read = client.readv(&[request]).await?.remove(0)?;
-            client.close().await;
-            Ok(read.bytes.to_vec())
+            let session =
+                Session::open(&SessionOptions::new((address, 2049).into(), format!("reader-{node}"), 0, 0)).await?;
+            let read = ops::read(Stateid::ANONYMOUS, 0, 64);
+            let replies = run_retrying(&session, || ops::at_then(&format!("data/{name}"), [read.clone()])).await;
+            session.close().await?;
+            let Some(OpReply::Read(Ok(read))) = replies.last() else { anyhow::bail!("no READ in {replies:?}") };
+            Ok(read.data.to_vec())
         })
     };
     std::thread::scope(|scope| scope.spawn(reading).join().expect("the reader returns its errors"))

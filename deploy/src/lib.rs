@@ -10,7 +10,6 @@ use std::hash::{BuildHasher, RandomState};
 
 pub mod aws;
 pub mod cloudwatch;
-mod compat;
 pub mod errors;
 pub mod fleet;
 pub mod imds;
@@ -25,9 +24,6 @@ mod role;
 pub use cloudwatch::Publisher;
 pub use fleet::{Fleet, Node};
 pub use metrics::MetricSample;
-
-#[doc(hidden)]
-pub use crate::compat::root::*;
 
 /// Returns a jitter factor from 0.8 to 1.2, so that nodes that started together do not poll together.
 pub(crate) fn jitter() -> f64 {

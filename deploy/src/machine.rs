@@ -10,9 +10,6 @@ use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 use crate::imds::{Imds, ImdsError};
 
-#[doc(hidden)]
-pub use crate::compat::machine::*;
-
 /// Facts that are constant for the life of the instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Machine {

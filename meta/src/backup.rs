@@ -160,7 +160,7 @@ pub fn facts_of(mut next: impl FnMut() -> io::Result<Option<Bytes>>) -> Result<S
 }
 
 /// Checks every row of a backup as a restore would, and writes nothing.
-pub(crate) fn check(mut next: impl FnMut() -> io::Result<Option<Bytes>>) -> Result<RestoreSummary, StoreRestoreError> {
+pub fn check(mut next: impl FnMut() -> io::Result<Option<Bytes>>) -> Result<RestoreSummary, StoreRestoreError> {
     let mut restorer = Restorer { decoder: ChunkDecoder::default(), restore: Restore::new(RestoreMode::Alone) };
     restorer.read(&mut next, |_| Ok(()))?;
     Ok(restorer.restore.finish()?.1)

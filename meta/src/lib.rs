@@ -5,10 +5,7 @@
 
 #[cfg(feature = "replicated")]
 pub mod backup;
-mod compat;
 pub mod errors;
-#[doc(hidden)]
-pub mod internal;
 #[cfg(feature = "replicated")]
 mod member;
 mod metadata_store;
@@ -20,11 +17,7 @@ mod replicated;
 pub mod state;
 pub mod voters;
 
-#[doc(hidden)]
-pub use compat::root::*;
 #[cfg(feature = "replicated")]
 pub use member::OpenError;
 pub use metadata_store::{MetadataError, MetadataStore};
-/// Aliases for the names used in release 0.1.0.
-pub use metadata_store::{MetadataError as PlaneError, MetadataStore as Plane};
 pub use state::{Command, Reply, State};

@@ -124,7 +124,6 @@ impl MetadataStore {
 
     /// As [`MetadataStore::member`], on a simulated disk. Not part of the stable interface. The future is boxed, so that
     /// openraft is compiled in this crate.
-    #[doc(hidden)]
     pub fn simulated(
         disk: Arc<raft::simulated::Disk>,
         id: NodeId,

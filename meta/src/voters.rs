@@ -91,7 +91,7 @@ pub fn is_last(nodes: &Nodes, group: &GroupView, me: NodeId) -> bool {
 }
 
 /// Whether a node that has announced a stop has no vote, or no learner to hand it to.
-pub(crate) fn may_stop(nodes: &Nodes, group: &GroupView, me: NodeId) -> bool {
+pub fn may_stop(nodes: &Nodes, group: &GroupView, me: NodeId) -> bool {
     let has_successor = group.voters.contains(&me) && group.learners.iter().any(|id| may_succeed(nodes, *id));
     !group.is_changing && !has_successor
 }

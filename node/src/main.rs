@@ -11,7 +11,7 @@ fn main() -> ExitCode {
     // With transparent huge pages, per-thread heaps cost an idle node 25 MiB, and large allocations are no faster. The
     // call fails harmlessly on a kernel without them.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
-    forebay_node::cli::internal::main()
+    forebay_node::cli::run(forebay_node::cli::parse())
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use forebay_admin::{Admin, access::Access};
 use forebay_assembly::{Departure, Services, Surroundings, fleet::Fleet, health::Health};
 use forebay_cluster::membership::Cluster;
-use forebay_config::{Settings, compat::Config};
+use forebay_config::Settings;
 use forebay_exports::source::{backends::ThisMachine, network::RemoteSources};
 use forebay_server::server::Server;
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -40,17 +40,9 @@ pub struct Node {
     admin_port: (std::net::TcpListener, Admin),
 }
 
-/// Opens the metadata store and the exports, and starts serving. `fleet` is the AWS instance monitor, if any.
-pub async fn start(config: Config, metrics: PrometheusHandle, fleet: Option<Fleet>) -> anyhow::Result<Node> {
-    Node::start(config.into(), metrics, fleet).await
-}
-
 impl Node {
-    pub(crate) async fn start(
-        settings: Settings,
-        metrics: PrometheusHandle,
-        fleet: Option<Fleet>,
-    ) -> anyhow::Result<Self> {
+    /// Opens the metadata store and the exports, and starts serving. `fleet` is the AWS instance monitor, if any.
+    pub async fn start(settings: Settings, metrics: PrometheusHandle, fleet: Option<Fleet>) -> anyhow::Result<Self> {
         let access =
             Access::new(settings.admin_token.as_ref()).ok().context("the system's random number generator failed")?;
         let access = access.with_reads(settings.admin_reads);

@@ -8,10 +8,8 @@ use std::{
 };
 
 use clap::CommandFactory as _;
-use forebay_node::{
-    cli::internal::Program,
-    config::{ExportConfig, FileConfig},
-};
+use forebay_config::{ExportSettings, Options};
+use forebay_node::cli::Command;
 
 /// The workspace root. Cargo runs tests in their package's directory.
 const ROOT: &str = "..";
@@ -80,12 +78,14 @@ fn markdown_links_resolve() {
 #[test]
 fn every_option_and_key_is_in_the_reference() {
     let options = text("docs/options.md");
-    let command = Program::command();
+    let command = Command::command();
     let serve = command.find_subcommand("serve").unwrap();
     let flags = serve.get_arguments().filter_map(|argument| argument.get_long()).filter(|flag| *flag != "help");
     let missing: Vec<_> = flags.filter(|flag| !options.contains(&format!("--{flag}"))).collect();
     assert!(missing.is_empty(), "docs/options.md does not mention {missing:?}");
-    let refused = FileConfig::parse("no_such_key = 1").unwrap_err().0;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "no_such_key = 1").unwrap();
+    let refused = Options { config: Some(file.path().into()), ..Options::default() }.build().unwrap_err().to_string();
     let keys = refused.split_once("Valid names: ").unwrap().1;
     let missing: Vec<_> = keys
         .split(", ")
@@ -97,7 +97,7 @@ fn every_option_and_key_is_in_the_reference() {
 #[test]
 fn every_export_option_is_in_the_reference() {
     let options = text("docs/options.md");
-    let refused = "/x=nfs://filer/x,no_such_option=1".parse::<ExportConfig>().unwrap_err().0;
+    let refused = "/x=nfs://filer/x,no_such_option=1".parse::<ExportSettings>().unwrap_err().0;
     let valid = refused.split_once("Valid names: ").unwrap().1.split_once(", or a client network").unwrap().0;
     let valid: Vec<_> = valid.split(", ").collect();
     let missing: Vec<_> = valid.iter().filter(|option| !options.contains(&format!("`{option}"))).collect();
@@ -107,7 +107,7 @@ fn every_export_option_is_in_the_reference() {
 #[test]
 fn every_command_is_in_the_reference() {
     let commands = text("docs/commands.md");
-    let all = Program::command();
+    let all = Command::command();
     let missing: Vec<_> = all
         .get_subcommands()
         .filter(|one| !one.is_hide_set() && !commands.contains(&format!("`forebay {}", one.get_name())))

@@ -2,12 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use forebay_node::{
-    client::{CallError, Connection, Session, SessionOptions},
-    config::TlsConfig,
-    encryption,
-    files::ExportOptions,
-};
+use forebay_client::{CallError, Connection, Session, SessionOptions};
+use forebay_config::{TlsConfig, encryption};
 use forebay_proto::{
     nfs4::{
         Op, Status,
@@ -15,6 +11,7 @@ use forebay_proto::{
     },
     rpc::{AuthStatus, ReplyHeader},
 };
+use forebay_server::files::ExportOptions;
 use rustls::ClientConfig;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -174,7 +171,7 @@ async fn rejected_client_gets_the_alert_after_it_has_sent_data() {
     for (issuer, is_expired, alert) in [(&authority, true, "CertificateExpired"), (&other_ca, false, "DecryptError")] {
         let (tcp, name) = (TcpStream::connect(running.address).await.unwrap(), "localhost".try_into().unwrap());
         let config = authority.client(Some((issuer, "a", is_expired)));
-        let mut tls = forebay_node::client::encrypted::upgrade(tcp, (100_003, 4), config, name).await.unwrap();
+        let mut tls = forebay_client::encrypted::upgrade(tcp, (100_003, 4), config, name).await.unwrap();
         // More than the sockets buffer, so the node has rejected the certificate before this ends.
         tls.get_mut().0.write_all(&vec![0; 16 << 20]).await.unwrap();
         let error = tls.read_u8().await.unwrap_err().to_string();

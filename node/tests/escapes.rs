@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
-use forebay_node::{client::Session, files::ExportOptions};
+use forebay_client::Session;
 use forebay_proto::nfs4::{
     Op, OpReply, Stateid, Status,
     ops::{
@@ -10,6 +10,7 @@ use forebay_proto::nfs4::{
         sequence::SequenceArgs,
     },
 };
+use forebay_server::files::ExportOptions;
 
 use crate::common::{Lab, done, no_squash, ops::*, status};
 

@@ -6,11 +6,9 @@ use std::{
     process::Command,
 };
 
+use forebay_admin::{Status, cluster::Members};
+use forebay_client::{Session, SessionOptions};
 use forebay_fixtures::process::{Process, Serve as _};
-use forebay_node::{
-    admin::{Status, cluster::Members},
-    client::{Session, SessionOptions},
-};
 use forebay_proto::nfs4::{self, Op, OpReply};
 
 const NFS: u16 = 20_490;

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use forebay_node::client::{Session, compound_record};
+use forebay_client::{Session, compound_record};
 use forebay_proto::{
     nfs4::{
         Attr, LockType, Op, OpReply, ReplyHeader, Stateid,

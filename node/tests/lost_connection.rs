@@ -2,7 +2,7 @@
 
 use std::{io::Write, time::Duration};
 
-use forebay_node::client::compound_record;
+use forebay_client::compound_record;
 use forebay_proto::{
     nfs4::{
         Op, OpReply, Status,

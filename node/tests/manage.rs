@@ -11,31 +11,28 @@ use std::{
 };
 
 use bytes::Bytes;
-use forebay_meta::state::Identity;
-use forebay_node::{
-    admin::{
-        self, AdminState,
-        access::Access,
-        cache::{HEADER, Line, Report},
-    },
-    cache::{Cache, CacheOptions, StoreOptions},
-    config::CacheConfig,
-    source::{
-        Source,
-        budget::{Budget, BudgetMode},
-        cached::{
-            CachedOptions, CachedSource, Consistency, Policy,
-            manage::{
-                Target,
-                progress::{self, Totals},
-                warm::WarmOptions,
-            },
-        },
-        local::{LocalOptions, LocalSource},
-        metered::MeteredSource,
-        network::RemoteSources,
+use forebay_admin::{
+    Admin,
+    access::Access,
+    cache::{HEADER, Line, Report},
+};
+use forebay_assembly::Services;
+use forebay_cache::{
+    CachedOptions, CachedSource, Consistency, Policy,
+    manage::{
+        Target,
+        progress::{self, Totals},
+        warm::WarmOptions,
     },
 };
+use forebay_config::CacheSettings;
+use forebay_exports::source::{Source, connections::ClientIdentity, network::RemoteSources};
+use forebay_sources::{
+    budget::{Budget, BudgetMode},
+    local::{LocalOptions, LocalSource},
+    metered::MeteredSource,
+};
+use forebay_store::{Cache, CacheOptions, StoreOptions};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
@@ -70,25 +67,28 @@ impl Node {
     }
 
     async fn with_server(lab: Lab, running: Running) -> Self {
-        let identity = Identity { cluster: "test".into(), handle_key: *b"a fixed test key" };
-        let config = CacheConfig { ram: 1 << 20, store: None, store_bytes: None };
-        let network = Arc::new(RemoteSources::open(&[], &config, &identity, None).await.unwrap());
-        let state = AdminState {
-            cluster: None,
+        let settings = CacheSettings { ram: 1 << 20, stores: Vec::new(), store_bytes: None };
+        let services = Services {
+            server: running.server.clone(),
+            health: Arc::default(),
+            network: Arc::new(
+                RemoteSources::start(&[], &settings, ClientIdentity::new("test".into()), None).await.unwrap(),
+            ),
             exports: None,
             configured: Arc::new(["/data=nfs://filer/data,ro".parse().unwrap()]),
+            cluster: None,
+            recovery: None,
+            has_persistent_disks: None,
+            transfers: None,
             backup: None,
             fleet: None,
             tls: None,
-            access: Access::default(),
-            server: running.server.clone(),
-            health: Arc::default(),
-            metrics: metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder().handle(),
-            network,
         };
+        let metrics = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder().handle();
+        let state = Admin { services, metrics, access: Access::default() };
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (admin, stop) = (listener.local_addr().unwrap(), CancellationToken::new());
-        tokio::spawn(admin::serve(listener, state, stop.clone()));
+        tokio::spawn(forebay_admin::serve(listener, state, Default::default(), stop.clone()));
         Self { lab, running, admin, stop }
     }
 

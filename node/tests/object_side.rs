@@ -1,13 +1,12 @@
 //! An S3 server and a file server share one directory. Objects written through S3 are visible at once through a cache
 //! of the file server, and data written through the cache is readable through S3.
 
-use std::{net::SocketAddr, path::Path, sync::Arc};
+use std::{net::SocketAddr, path::Path};
 
 use bytes::Bytes;
-use forebay_node::{
-    client::{ReadAt, VectorClient, WriteAt},
-    source::Credentials,
-};
+use forebay_client::Session;
+use forebay_fixtures::{ops, run, status};
+use forebay_proto::nfs4::{OpReply, Stateid, Status};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 
 use crate::common::Lab;
@@ -55,14 +54,17 @@ fn pattern(seed: u64, length: usize) -> Bytes {
     words.take(length).collect::<Vec<_>>().into()
 }
 
-/// Reads a whole file through the cache in calls of 1 MiB.
-async fn cat(client: &VectorClient, path: &str, length: usize) -> Bytes {
+/// Opens and reads a whole file through the cache.
+async fn cat(client: &Session, path: &str, length: usize) -> Bytes {
+    let (directory, name) = path.split_once('/').unwrap();
+    run(client, ops::at_then(&format!("data/{directory}"), [ops::open("reader", name, 1, 0)])).await;
     let mut all = Vec::new();
     while all.len() < length {
-        let read = ReadAt { path: path.into(), offset: all.len() as u64, count: 1 << 20 };
-        let part = client.readv(&[read]).await.unwrap().remove(0).unwrap();
-        assert!(!part.bytes.is_empty(), "{path} ends at {}", all.len());
-        all.extend_from_slice(&part.bytes);
+        let read = ops::read(Stateid::ANONYMOUS, all.len() as u64, 1 << 20);
+        let replies = run(client, ops::at_then(&format!("data/{path}"), [read])).await;
+        let Some(OpReply::Read(Ok(part))) = replies.last() else { panic!("{replies:?}") };
+        assert!(!part.data.is_empty(), "{path} ends at {}", all.len());
+        all.extend_from_slice(&part.data);
     }
     all.into()
 }
@@ -77,12 +79,10 @@ async fn s3_writes_are_visible_through_cache_and_vice_versa() {
     let url = |key: &str| format!("http://{s3}/bucket/{key}");
     // The cache in front of it, and a client of the cache.
     let cache = crate::common::cache_of(source.address).await;
-    let root = Credentials { uid: 0, gid: 0, groups: Arc::from([]) };
-    let client = VectorClient::connect("127.0.0.1", cache.address.port(), "/data", root).await.unwrap();
+    let client = cache.client("reader").await;
 
     // One object, whose name was looked up and found missing just before.
-    let missing = client.getattrsv(&["bucket/one"]).await.unwrap().remove(0);
-    assert!(missing.is_err());
+    assert_eq!(status(&client, ops::at("data/bucket/one")).await, Status::NoEnt);
     request("PUT", url("one"), pattern(1, 100_000)).await;
     assert!(cat(&client, "bucket/one", 100_000).await == pattern(1, 100_000));
 
@@ -101,21 +101,9 @@ async fn s3_writes_are_visible_through_cache_and_vice_versa() {
     request("POST", url(&format!("large?uploadId={id}")), complete.into()).await;
     assert!(cat(&client, "bucket/large", large.len()).await == large);
 
-    // A batch of 50, read in as few round trips as the server allows.
-    for number in 0..50 {
-        request("PUT", url(&format!("batch-{number}")), pattern(100 + number, 4096)).await;
-    }
-    let reads: Vec<_> =
-        (0..50).map(|number| ReadAt { path: format!("bucket/batch-{number}"), offset: 0, count: 4096 }).collect();
-    for (number, read) in client.readv(&reads).await.unwrap().into_iter().enumerate() {
-        assert!(read.unwrap().bytes == pattern(100 + number as u64, 4096), "object {number}");
-    }
-
     // The other direction: written through the cache, read through S3.
     let data = pattern(3, 300_000);
-    let write =
-        WriteAt { path: "bucket/through".into(), offset: 0, data: data.clone(), create: Some(0o644), sync: true };
-    assert_eq!(client.writev(&[write]).await.unwrap().remove(0).unwrap().count as usize, data.len());
+    let write = ops::write(Stateid::CURRENT, 0, data.clone());
+    run(&client, ops::at_then("data/bucket", [ops::create("writer", "through", 2), write])).await;
     assert!(get(url("through")).await == data);
-    client.close().await;
 }

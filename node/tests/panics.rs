@@ -19,7 +19,7 @@ async fn panic_is_counted_and_ends_the_node_only_in_a_permanent_task() {
         format!("--export=/tree={}", farm.source_url("/tree")),
     ];
     let command = cli::Command::parse_from(["forebay".into(), "serve".into()].into_iter().chain(arguments));
-    let node = std::thread::spawn(|| cli::main(command));
+    let node = std::thread::spawn(|| cli::run(command));
     farm.wait("the node serves", || farm.metrics(0).contains("forebay_panics_total 0\n"));
     let build = format!("version=\"{}\",commit=\"{}\"", env!("CARGO_PKG_VERSION"), forebay_admin::COMMIT);
     assert!(farm.metrics(0).contains(&format!("forebay_build_info{{{build}}} 1\n")));

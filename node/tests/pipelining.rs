@@ -2,11 +2,9 @@
 
 use std::time::Duration;
 
-use forebay_node::{
-    client::{Session, SessionOptions},
-    config::{Config, FileConfig, Overrides},
-    run,
-};
+use forebay_client::{Session, SessionOptions};
+use forebay_config::{Options, Settings};
+use forebay_node::run;
 use forebay_proto::nfs4::{
     Component, Op, OpReply, Stateid,
     ops::{lookup::LookupArgs, read::ReadArgs},
@@ -22,16 +20,16 @@ const DEADLINE: Duration = Duration::from_secs(8);
 async fn a_burst_of_large_reads_never_stalls() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("large"), vec![7; 4 << 20]).unwrap();
-    let flags = Overrides {
+    let flags = Options {
         listen: Some("127.0.0.1:0".parse().unwrap()),
         admin: Some("127.0.0.1:0".parse().unwrap()),
         data_dir: Some(directory.path().join(".data")),
-        exports: vec![format!("/x=file://{},no_root_squash", directory.path().display())],
-        ..Overrides::default()
+        export: vec![format!("/x=file://{},no_root_squash", directory.path().display())],
+        ..Options::default()
     };
-    let config = Config::resolve(FileConfig::default(), flags).unwrap();
+    let config = Settings::resolve(flags, Options::default()).unwrap();
     let metrics = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder().handle();
-    let node = run::start(config, metrics, None).await.unwrap();
+    let node = run::Node::start(config, metrics, None).await.unwrap();
     let session = Session::open(&SessionOptions::new(node.nfs, "burst", 0, 0)).await.unwrap();
     let name = |name: &'static str| Op::Lookup(LookupArgs { name: Component::new(name).unwrap() });
     let read = |chunk: u64| {

@@ -5,10 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use forebay_node::{
-    client::{Session, SessionOptions},
-    source::cached::CachedOptions,
-};
+use forebay_cache::CachedOptions;
+use forebay_client::{Session, SessionOptions};
 use forebay_proto::nfs4::{Attr, Status};
 
 use crate::common::{Lab, apply, done, no_squash, ops::*, status};

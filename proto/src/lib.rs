@@ -7,7 +7,6 @@
 //! decoding it again gives the same value.
 
 pub mod cluster;
-mod compat;
 pub mod limits;
 pub mod nfs3;
 pub mod nfs4;

@@ -7,7 +7,7 @@ use forebay_chaos::lab::cluster::STORE_BYTES;
 use crate::full::policies::S3Fifo;
 
 /// The unit that the simulated caches fetch, which is the least that a node fetches.
-pub(super) const BLOCK_BYTES: u64 = forebay_store::internal::parts::BLOCK;
+pub(super) const BLOCK_BYTES: u64 = forebay_store::parts::BLOCK;
 
 /// A client's read of one block, or of part of it.
 #[derive(Clone, Copy, Debug)]

@@ -23,13 +23,11 @@ pub enum Name {
     Nodes,
     /// Cached metadata of up to 10,000,000 files
     Entries,
-    /// Benchmarks published for other systems
-    Published,
 }
 
 impl Name {
     /// All parts, in the order in which they are measured and reported.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 9] = [
         Self::Compare,
         Self::Cold,
         Self::Failover,
@@ -39,7 +37,6 @@ impl Name {
         Self::Cores,
         Self::Nodes,
         Self::Entries,
-        Self::Published,
     ];
     /// The comparisons with other servers.
     pub const COMPARE: [Self; 3] = [Self::Compare, Self::Cold, Self::Failover];

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use forebay_recovery::{backup::HIDDEN, internal::restore_on};
+use forebay_recovery::backup::{HIDDEN, restore::restore_on};
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
@@ -133,7 +133,7 @@ impl Day<'_> {
         let newest = fleet.files.names(HIDDEN).into_iter().filter(|name| name.ends_with(".copy")).max();
         let backup = fleet.files.get(&format!("{HIDDEN}/{}", newest.expect("the fleet has backups")));
         let (data_dir, key) = (&fleet.machines[machine].drive.data_dir, fleet.key.as_ref().expect("it has backups"));
-        restore_on((data_dir, drive::seed), (NAME, Duration::from_secs(2)), &backup[..], key).expect("it is whole");
+        restore_on((data_dir, drive::seed), Some(NAME), Duration::from_secs(2), &backup[..], key).expect("it is whole");
         let token = if self.random.bool() { TOKEN } else { OTHER_TOKEN };
         self.run_test_node(machine, token).await?;
         fleet.start(machine);

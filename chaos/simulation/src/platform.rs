@@ -21,7 +21,7 @@ use forebay_exports::source::backends::Backends;
 use forebay_fixtures::{model::Files, upstream::Upstream};
 use forebay_meta::{backup::Seed, state::Identity};
 use forebay_recovery::Recovery;
-use forebay_store::{Cache, CacheOptions, OpenError, StoreOptions, internal::open_inline};
+use forebay_store::{Cache, CacheOptions, OpenError, StoreOptions};
 use forebay_vfs::remote::RemoteSource;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
@@ -70,7 +70,8 @@ impl Simulated {
 #[async_trait]
 impl Backends for Simulated {
     async fn open_cache(&self, options: CacheOptions, _: Vec<StoreOptions>) -> (Arc<Cache>, Vec<OpenError>) {
-        let (cache, writer) = open_inline(&options, self.drive.nvme.opener()).expect("a store survives a power cut");
+        let (cache, writer) =
+            Cache::open_inline(&options, self.drive.nvme.opener()).expect("a store survives a power cut");
         self.writer.spawn(self.wire.port.closed.clone().run_until_cancelled_owned(writer));
         self.writer.close();
         (cache, Vec::new())

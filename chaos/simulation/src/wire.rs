@@ -15,8 +15,7 @@ use forebay_cluster::{
     control::{CallError, Control, Handlers, Topic},
     host::{Binding, Host, JoinTransport, Locate},
     identity::PeerIdentity,
-    internal::JOIN_REJECTED,
-    transport::{JoinHandler, PeerAuth},
+    transport::{JOIN_REJECTED, JoinHandler, PeerAuth},
 };
 use forebay_meta::{
     MetadataStore,

@@ -19,7 +19,6 @@ const RECALL_US: u64 = 6_000_000;
 
 /// A broken guarantee.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Violation {
     /// Microseconds since the start of the run.
     pub at_us: u64,

@@ -44,7 +44,6 @@ const MAX_PRINTED: usize = 12;
 
 /// Parameters of a history check.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Options {
     pub seed: u64,
     /// No fault begins after this time.
@@ -63,7 +62,6 @@ impl Options {
 
 /// The result of one run.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Report {
     pub seed: u64,
     /// Sorted by time.

@@ -4,7 +4,6 @@ use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 
 use super::types::{LogIdOf, Types, Vote};
 
-/// Unstable, like the module that exports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AppendResponse {
     /// The follower has all entries of the request.

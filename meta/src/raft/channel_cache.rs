@@ -14,7 +14,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Channels by destination, each with the time of its last use.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct ChannelCache<K>(Mutex<HashMap<K, (Channel, Instant)>>);
 
 impl<K> Default for ChannelCache<K> {

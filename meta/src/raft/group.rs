@@ -326,7 +326,8 @@ impl<C: Core> Group<C> {
         }
     }
 
-    pub(super) async fn until(&self, condition: impl Fn(&Status) -> bool) {
+    /// Waits until the group's status on this node satisfies a condition. A stopped member never does.
+    pub async fn until(&self, condition: impl Fn(&Status) -> bool) {
         let mut metrics = self.inner.raft.metrics();
         while !condition(&self.status()) {
             if metrics.changed().await.is_err() {

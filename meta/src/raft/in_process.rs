@@ -13,8 +13,6 @@ use super::{
     network::{Endpoint, Peer, Rpc, RpcReply, Transport, TransportError},
     types::{NodeId, Vote},
 };
-#[doc(hidden)]
-pub use crate::compat::in_process::*;
 
 /// A model of network delay and loss.
 pub trait FaultModel: Send + Sync + 'static {

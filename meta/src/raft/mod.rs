@@ -20,7 +20,6 @@ mod network;
 mod options;
 mod records;
 mod seed;
-#[doc(hidden)]
 pub mod simulated;
 mod snapshot;
 mod snapshot_files;
@@ -47,20 +46,8 @@ pub use self::{
         CommandBytes, Entry, LogIdOf, Membership, NodeId, ReplyBytes, SnapshotMeta, StoredMembership, Types, Vote,
     },
 };
-#[doc(hidden)]
-pub use crate::compat::raft::*;
 
-/// Unstable: not covered by the compatibility promise.
-#[doc(hidden)]
-pub mod internal {
-    pub use super::append_response::AppendResponse;
-    use super::{Core, Group, Status};
-
-    /// Waits until the group's status on this node satisfies a condition. A stopped member never does.
-    pub async fn until<C: Core>(group: &Group<C>, condition: impl Fn(&Status) -> bool) {
-        group.until(condition).await;
-    }
-}
+pub use append_response::AppendResponse;
 
 /// Asserts that `bytes` equals a golden file, and returns the file. With `FOREBAY_WRITE_GOLDEN` set, a missing file is
 /// created. An existing file is never replaced, because every format once written must stay readable.

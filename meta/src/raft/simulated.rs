@@ -29,7 +29,6 @@ const SYNC_TIME: Duration = Duration::from_millis(1);
 
 /// The durable part of one node's Raft log. It outlives the processes that use it.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct Disk {
     stored: Mutex<Stored>,
     is_stalled: watch::Sender<bool>,

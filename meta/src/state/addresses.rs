@@ -21,7 +21,6 @@ pub const ADDRESSES_MAX: usize = 1_024;
 
 /// The addresses that one process of a node can hold.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct AddressOffer {
     /// The boot epoch of the process.
     pub epoch: u32,
@@ -37,7 +36,6 @@ impl AddressOffer {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct AddressAssignment {
     /// The node that should hold the address.
     pub target: NodeId,
@@ -57,7 +55,6 @@ impl AddressAssignment {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum AddressChange {
     Offer(NodeId, AddressOffer),
     /// Sets targets. `None` removes an address.
@@ -67,7 +64,6 @@ pub enum AddressChange {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct FloatingAddresses {
     /// An offer stays until its node restarts or is removed.
     pub offers: BTreeMap<NodeId, AddressOffer>,

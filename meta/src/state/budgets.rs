@@ -21,7 +21,6 @@ const HEADROOM: f64 = 2.0;
 
 /// A budget's configuration, in metered bytes. For a budget without a balance, only `baseline` is non-zero.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct BudgetTerms {
     /// Bytes per second that are added to the balance.
     pub baseline: u64,
@@ -32,7 +31,6 @@ pub struct BudgetTerms {
 
 /// What a node has spent since its last report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Spending {
     pub export: String,
     pub node: NodeId,

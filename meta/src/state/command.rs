@@ -211,26 +211,22 @@ pub enum Command {
     ChangeHost(super::HostChange),
     /// Records that a process takes no more clients. It stays in the ring until its own have left.
     AnnounceDrain(Home),
-    /// Unstable. Records the head of a file server at which a node sends mutations.
-    #[doc(hidden)]
+    /// Records the head of a file server at which a node sends mutations.
     SetHead {
         node: NodeId,
         /// The node's client owner at that server.
         owner: String,
-        head: super::heads::internal::Head,
+        head: super::heads::Head,
     },
-    /// Unstable. As [`Command::AnnounceDrain`], for a node that will return with its data directory.
-    #[doc(hidden)]
+    /// As [`Command::AnnounceDrain`], for a node that will return with its data directory.
     AnnounceStop(Home),
-    /// Unstable. Records the IDs of a node's NVMe stores, before it first serves and at every later start.
-    #[doc(hidden)]
+    /// Records the IDs of a node's NVMe stores, before it first serves and at every later start.
     SetStores {
         node: NodeId,
         stores: Vec<u64>,
     },
-    /// Unstable. Replaces the record for recoveries, if that still has the given revision.
-    #[doc(hidden)]
-    SetRecovery(Box<super::recovery::internal::RecoveryRecord>),
+    /// Replaces the record for recoveries, if that still has the given revision.
+    SetRecovery(Box<super::recovery::RecoveryRecord>),
 }
 
 /// A lock or share reservation operation for [`Command::AtHome`]. The equivalent plain [`Command`]s are not fenced.

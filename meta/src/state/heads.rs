@@ -1,14 +1,23 @@
 //! The heads of file servers at which each member sends mutations, and must be fenced if it fails.
 
-pub(crate) mod internal;
+use std::{collections::BTreeMap, net::SocketAddr};
 
-use std::collections::BTreeMap;
+use serde::{Deserialize, Serialize};
 
-use self::internal::Head;
 use super::{
     changes::{Changes, Damaged, Table, decode_row},
     nodes::NodeId,
 };
+
+/// One address of a file server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Head {
+    pub address: SocketAddr,
+    /// A digest of the server owner and scope, which the addresses of one head share.
+    pub server: u64,
+    /// How long the head keeps the session of a silent client.
+    pub lease_seconds: u32,
+}
 
 /// The prefix of the keys in [`Table::Facts`].
 pub(super) const HEADS: &[u8] = b"heads/";

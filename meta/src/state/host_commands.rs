@@ -19,7 +19,7 @@ const NAMES_MAX: usize = 4096;
 const NAME_MAX: usize = 255;
 
 /// Why a blocking lock is refused that would close a cycle of waiters.
-pub(crate) const DEADLOCK: &str = "waiting for this lock would cause a deadlock";
+pub const DEADLOCK: &str = "waiting for this lock would cause a deadlock";
 
 fn of_host(id: u64, lock: &ByteRangeLock) -> ByteRangeLock {
     ByteRangeLock { owner: StateOwner { clientid: id, name: lock.owner.name.clone() }, ..*lock }

@@ -28,7 +28,6 @@ pub type HostName = (IpAddr, Bytes);
 
 /// The replicated record of a host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Host {
     pub name: HostName,
     /// The number that changes when the host reboots, or 0 if it is unknown.

@@ -19,7 +19,6 @@ const DEFINITIONS_BYTES_MAX: usize = 16 << 20;
 const STATUS_BYTES_MAX: usize = 16 << 10;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct JobRecord {
     /// Differs from that of an earlier job or definition with the same name.
     pub revision: u64,
@@ -36,7 +35,6 @@ impl JobRecord {
 
 /// A change to the job with some name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum JobChange {
     /// Adds or replaces the job, if its current revision is `expected`.
     Put {

@@ -32,6 +32,10 @@ mod version;
 #[cfg(test)]
 mod version_2_tests;
 
+pub use self::{
+    heads::Head,
+    recovery::{BackupPlace, RecoveryRecord},
+};
 pub use addresses::{ADDRESSES_MAX, AddressAssignment, AddressChange, AddressOffer, FloatingAddresses};
 pub use budgets::{BudgetTerms, SharedBudget, Spending};
 use changes::decode_row;
@@ -40,7 +44,7 @@ use clients::Recorded;
 pub use clients::{CLIENTS_MAX, ClientRecord, Clients, Home};
 pub use command::{Command, DecodeError, FORGET_MAX, Locking, Reply};
 pub use fsids::{FSIDS_MAX, FsidKey, Fsids};
-pub(crate) use host_commands::DEADLOCK;
+pub use host_commands::DEADLOCK;
 pub use hosts::{Host, HostCall, HostChange, HostName, Hosts, Sighting};
 pub use jobs::{JOBS_MAX, JobChange, JobRecord};
 pub use locks::{
@@ -58,9 +62,6 @@ pub use tables::{
     SOURCE_HANDLE_MAX, Secrets, is_inside,
 };
 pub use version::{FIRST_VERSION, Feature, LATEST_VERSION};
-
-#[doc(hidden)]
-pub use crate::compat::state::*;
 
 /// The cluster's identity. It is set once and never changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

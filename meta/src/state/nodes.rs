@@ -143,7 +143,7 @@ impl Nodes {
         self.drains.contains(&id)
     }
 
-    pub(crate) fn has_announced_stop(&self, id: NodeId) -> bool {
+    pub fn has_announced_stop(&self, id: NodeId) -> bool {
         self.stops.contains(&id)
     }
 
@@ -399,5 +399,20 @@ impl Nodes {
             other => return Err(Damaged::Row { table: Table::Rings, what: format!("unknown ring key {other}") }),
         }
         Ok(())
+    }
+
+    /// The head at which a node sends mutations under a client owner.
+    pub fn head(&self, node: NodeId, owner: &str) -> Option<super::heads::Head> {
+        self.heads.of(node, owner)
+    }
+
+    /// The number from which a node's points in the ring derive.
+    pub fn ring_token(&self, node: NodeId) -> u64 {
+        self.ring_tokens.of(node)
+    }
+
+    /// Whether a node's latest process may have started at a cluster version before 4.
+    pub fn predates_upgrade(&self, node: NodeId) -> bool {
+        self.node(node).zip(self.upgrade_epoch).is_none_or(|(node, epoch)| node.epoch <= epoch)
     }
 }

@@ -66,7 +66,6 @@ pub enum RestoreMode {
 
 /// How many numbers a restore skips.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Gaps {
     /// The factor for boot epochs and node IDs.
     multiple: u32,

@@ -48,7 +48,7 @@ pub struct Exports {
     pub(super) budgets: Budgets,
     /// Number of commands that have removed handles.
     pub(super) handle_removals: u64,
-    pub(crate) recovery: super::recovery::internal::RecoveryRecord,
+    pub recovery: super::recovery::RecoveryRecord,
 }
 
 impl Exports {

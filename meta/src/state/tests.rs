@@ -484,7 +484,7 @@ fn every_command() -> Vec<Command> {
 }
 
 fn set_recovery(revision: u64) -> Command {
-    use recovery::internal::{BackupPlace, RecoveryRecord};
+    use recovery::{BackupPlace, RecoveryRecord};
 
     let place = BackupPlace { address: "p".into(), options: vec!["o".into()] };
     let (places, members, tokens) = (vec![place.clone()], vec!["m".into()], vec![[9; 32]]);
@@ -492,7 +492,7 @@ fn set_recovery(revision: u64) -> Command {
 }
 
 fn set_head(home: Home, host: u8) -> Command {
-    let head = heads::internal::Head { address: ([10, 0, 0, host], 2049).into(), server: 7, lease_seconds: 90 };
+    let head = heads::Head { address: ([10, 0, 0, host], 2049).into(), server: 7, lease_seconds: 90 };
     Command::SetHead { node: home.node, owner: "o".into(), head }
 }
 

@@ -17,7 +17,6 @@ pub(super) const UPGRADE_EPOCH: &[u8] = b"upgrade epoch";
 
 /// A feature that is disabled until the cluster version allows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Feature {
     /// Rows of the handle table are removed when their file is gone.
     HandleRemoval,
@@ -58,32 +57,23 @@ pub enum Feature {
     FailAfter,
     /// A node announces its drain before it moves its clients.
     AnnouncedDrains,
-    /// Unstable. The export option `source_writers`.
-    #[doc(hidden)]
+    /// The export option `source_writers`.
     SourceWriters,
-    /// Unstable. Nodes pass on the open files of migrated clients.
-    #[doc(hidden)]
+    /// Nodes pass on the open files of migrated clients.
     Holds,
-    /// Unstable. Blocked waiters have no priority, cycles are refused, and a host's port and state number end no lock.
-    #[doc(hidden)]
+    /// Blocked waiters have no priority, cycles are refused, and a host's port and state number end no lock.
     LockRules,
-    /// Unstable. The export options `secure` and `locks`.
-    #[doc(hidden)]
+    /// The export options `secure` and `locks`.
     Guards,
-    /// Unstable. Nodes record the heads of file servers at which they have sessions.
-    #[doc(hidden)]
+    /// Nodes record the heads of file servers at which they have sessions.
     Heads,
-    /// Unstable. A voter that stops and will return keeps its vote.
-    #[doc(hidden)]
+    /// A voter that stops and will return keeps its vote.
     Stops,
-    /// Unstable. A node's points in the ring follow its NVMe stores.
-    #[doc(hidden)]
+    /// A node's points in the ring follow its NVMe stores.
     RingTokens,
-    /// Unstable. Backups name their places, the members and the join tokens, and claims say how they were made.
-    #[doc(hidden)]
+    /// Backups name their places, the members and the join tokens, and claims say how they were made.
     RecoveryRecord,
-    /// Unstable. Nodes fetch and exchange parts of chunks.
-    #[doc(hidden)]
+    /// Nodes fetch and exchange parts of chunks.
     ChunkParts,
 }
 

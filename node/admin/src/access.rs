@@ -48,7 +48,6 @@ impl Access {
         Ok(Self(Some(Arc::new(Secret { key, mac })), AdminReads::default()))
     }
 
-    /// Unstable.
     pub fn with_reads(self, reads: AdminReads) -> Self {
         Self(self.0, reads)
     }

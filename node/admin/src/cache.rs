@@ -17,9 +17,9 @@ use axum::{
 };
 use forebay_cache::{
     CachedSource,
-    internal::{CheckedFile, Verification, inspect},
     manage::{
         FileRow, PathError, SelectedTarget, Target,
+        inspection::{CheckedFile, Verification},
         progress::{self, Failure, Totals},
         selection::{Exclusions, Selection, WarmLimits},
         warm::{PARALLEL, PARALLEL_MAX, WarmOptions},
@@ -32,7 +32,7 @@ use forebay_proto::{
     xdr::{List, Opaque},
 };
 use forebay_server::files::{Caller, Export};
-use forebay_telemetry::internal::decode_path;
+use forebay_telemetry::path_text::decode_path;
 use forebay_vfs::{Credentials, FileKind};
 use futures_util::StreamExt as _;
 use globset::{GlobBuilder, GlobMatcher};
@@ -523,11 +523,11 @@ async fn process_target(job: &Job, target: &SelectedTarget<'_>, tracker: &progre
             let check = async {
                 // Move the sender in: dropping it after the check ends the forwarding loop.
                 let rows = rows;
-                inspect(target, tracker, job.verification, Some(&rows)).await;
+                target.check(tracker, job.verification, Some(&rows)).await;
             };
             tokio::join!(check, forward);
         }
-        Verb::Check => inspect(target, tracker, job.verification, job.files.as_ref()).await,
+        Verb::Check => target.check(tracker, job.verification, job.files.as_ref()).await,
     }
 }
 

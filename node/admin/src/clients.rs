@@ -44,7 +44,7 @@ pub(super) struct NodeClients {
 }
 
 /// One client address, over all nodes.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ClientRow {
     /// `None` for a client that was adopted and has not reconnected.
     pub address: Option<IpAddr>,
@@ -111,7 +111,7 @@ pub(super) fn state(admin: &Admin, file: Option<&str>, with_opens: bool) -> Vec<
 }
 
 pub(super) fn waiters(admin: &Admin, file: Option<&str>) -> Vec<StateRow> {
-    let reports = forebay_server::internal::lock_waiters(&admin.server, file.map(parse_key));
+    let reports = admin.server.waiter_reports(file.map(parse_key));
     state_rows(admin, reports.into_iter().take(STATE_MAX).map(|(address, report)| (Some(address), report)))
 }
 

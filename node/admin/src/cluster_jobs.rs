@@ -10,8 +10,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use forebay_cache::internal::CheckedFile;
 use forebay_cache::manage::{
+    inspection::CheckedFile,
     progress::{FAILURES_MAX, Failure, Totals},
     warm::PARALLEL,
 };

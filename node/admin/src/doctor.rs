@@ -10,7 +10,7 @@ pub mod members;
 pub mod sample;
 mod source_waits;
 
-use std::{collections::HashMap, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use axum::{
     Json,
@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     Admin,
     cluster::Members,
-    fanout::{self, AdminRequest},
+    query::{self, Queries},
     waits::Waits,
 };
 
@@ -99,11 +99,12 @@ pub async fn handle(
 }
 
 /// Handles `GET /v1/doctor/cluster`.
-pub async fn handle_cluster(
-    State(state): State<Admin>,
+pub(super) async fn handle_cluster(
+    State(queries): State<Arc<Queries>>,
     Query(query): Query<HashMap<String, String>>,
 ) -> Result<Json<ClusterDiagnosis>, (StatusCode, String)> {
-    let (mut diagnosis, shared) = tokio::join!(examine_all(&state, interval(&query)?), configuration::findings(&state));
+    let (mut diagnosis, shared) =
+        tokio::join!(examine_all(&queries, interval(&query)?), configuration::findings(&queries.admin));
     diagnosis.findings.extend(shared.into_iter().map(|finding| NodeFinding { node: None, finding }));
     diagnosis.findings.sort_by_key(|found| std::cmp::Reverse(found.finding.severity));
     Ok(Json(diagnosis))
@@ -139,12 +140,9 @@ pub fn warn_of_certificates(state: &Admin) {
 }
 
 /// Examines all nodes at the same time.
-async fn examine_all(state: &Admin, interval: Duration) -> ClusterDiagnosis {
+async fn examine_all(queries: &Queries, interval: Duration) -> ClusterDiagnosis {
     // Read the membership first: a node that fails during the request was still expected to respond.
-    let members = state.cluster.as_deref().map(Members::of);
-    let request = AdminRequest::Doctor { interval_ms: u64::try_from(interval.as_millis()).unwrap_or(u64::MAX) };
-    let peers = fanout::ask_peers(state.cluster.as_deref(), &request, interval + RESPONSE_TIMEOUT);
-    let (local, mut diagnoses) = tokio::join!(examine(state, interval), peers);
-    diagnoses.insert(state.server.home().node.0, Ok(local));
-    members::gather(members.as_ref(), diagnoses)
+    let members = queries.admin.cluster.as_deref().map(Members::of);
+    let query = query::Query::Doctor { interval_ms: u64::try_from(interval.as_millis()).unwrap_or(u64::MAX) };
+    members::gather(members.as_ref(), queries.ask_all(&query, interval + RESPONSE_TIMEOUT).await)
 }

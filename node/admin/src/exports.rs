@@ -14,7 +14,6 @@ use forebay_config::{ExportSettings, changed_options, refuse_local};
 use forebay_exports::{Applied, Exports, table};
 use forebay_meta::{
     Command, Reply,
-    internal::recovery_record,
     state::{ExportRecord, Exports as Table},
 };
 use serde::{Deserialize, Serialize};
@@ -221,7 +220,7 @@ async fn until_claims_have_left(exports: &Exports, source: &str) -> Option<Findi
     let began = tokio::time::Instant::now();
     loop {
         let (is_exported, record) =
-            exports.metadata().read(|state| (state.exports.iter().any(takes_backups), recovery_record(state).clone()));
+            exports.metadata().read(|state| (state.exports.iter().any(takes_backups), state.exports.recovery.clone()));
         if is_exported || record.claims.is_none_or(|it| it.address != source) {
             return None;
         }

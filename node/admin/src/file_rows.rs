@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use forebay_cache::{
-    internal::{CheckedFile, FileVersion, Presence, own_presence},
-    manage::FileRow,
+use forebay_cache::manage::{
+    FileRow,
+    inspection::{CheckedFile, FileVersion, Presence, own_presence},
 };
 use forebay_cluster::rpc::Rpc as _;
 use forebay_exports::source::Source;

@@ -4,8 +4,6 @@
 //! port listens on loopback.
 //!
 //! `/healthz` returns 200 only while NFS is served, so a load balancer stops sending clients before the node exits.
-//!
-//! Unstable: the compatibility promise covers only what `forebay-node` re-exports.
 
 pub mod access;
 pub mod addresses;
@@ -17,18 +15,15 @@ mod cache_routes;
 pub mod clients;
 pub mod cluster;
 pub mod cluster_jobs;
-pub mod compat;
 pub mod doctor;
 pub mod exports;
 mod exposition;
-pub mod fanout;
 pub mod file_rows;
 mod finding;
 pub mod jobs;
 pub mod live;
 mod membership_findings;
 pub mod nodes;
-mod peer_handler;
 mod privacy;
 pub mod problems;
 mod process_metrics;
@@ -94,8 +89,8 @@ impl std::ops::Deref for Admin {
     }
 }
 
-/// What `forebay status` shows.
-#[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
+/// The body of `GET /status`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Status {
     /// The program's version.
     pub version: String,
@@ -132,6 +127,15 @@ pub struct Status {
     /// The machine and its Auto Scaling group, with `--imds`.
     #[serde(default)]
     pub fleet: Option<FleetStatus>,
+    /// The problems of this node.
+    #[serde(default)]
+    pub problems: Vec<doctor::NodeFinding>,
+    /// Present once the node has begun to move its stores' data to other nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moving: Option<forebay_cache::MoveProgress>,
+    /// Present once that move has ended without all the data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unmoved: Option<Unmoved>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
@@ -152,12 +156,14 @@ pub async fn serve(listener: TcpListener, state: Admin, routes: Router, stop: Ca
         tracing::warn!("the admin port has no token, so any machine that reaches it can act; set --admin-token-file");
     }
     let context = cache::JobContext::new(state.clone(), stop.clone());
-    let queries = query::Queries::start(state.clone(), context, Box::new(answers::Answers::default()));
-    let live = Live::start(state.clone(), Some(queries.clone()));
+    let live = Live::new(state.clone());
+    let queries = query::Queries::start(state.clone(), context, Box::new(answers::Answers::new(live.clone())));
     let operations = Router::new()
         .route("/v1/problems", get(problems::handle))
         .route("/v1/clients", get(clients::handle_list))
         .route("/v1/clients/evict", post(clients::handle_evict))
+        .route("/v1/doctor/cluster", get(doctor::handle_cluster))
+        .route("/v1/drain", post(drain))
         .route("/v1/jobs", get(jobs::routes::list))
         .route("/v1/jobs/add", post(jobs::routes::add))
         .route("/v1/jobs/rm", post(jobs::routes::remove))
@@ -167,22 +173,19 @@ pub async fn serve(listener: TcpListener, state: Admin, routes: Router, stop: Ca
         .route("/v1/savings", get(live::handle_savings))
         .route("/v1/trace", post(trace::handle))
         .with_state(queries.clone());
-    peer_handler::register(&live);
     let router = Router::new()
         .route("/healthz", get(health))
         .route("/metrics", get(render))
         .route("/status", get(status))
         .route("/v1/doctor", get(doctor::handle))
-        .route("/v1/doctor/cluster", get(doctor::handle_cluster))
         .route("/v1/access", post(check_access))
         .route("/v1/addresses", get(addresses::handle))
         .route("/v1/backup", get(backup::handle))
-        .route("/v1/drain", post(drain))
         .route("/v1/upgrade", get(upgrade::status))
         .route("/v1/upgrade/finalize", post(upgrade::finalize))
         .route("/v1/token", post(token::handle))
         .with_state(state.clone())
-        .merge(live::routes(live.clone()))
+        .merge(live::routes(live.clone(), queries.clone()))
         .merge(exports::routes(state.clone()))
         .merge(cache_routes::routes(queries.clone()))
         .merge(refresh::routes(queries.clone()))
@@ -205,8 +208,8 @@ pub async fn serve(listener: TcpListener, state: Admin, routes: Router, stop: Ca
         result = service.into_future() => if let Err(error) = result {
             tracing::error!(%error, "admin server failed");
         },
-        () = live.watch() => {}
-        () = jobs::runner::run(queries) => {}
+        () = live.watch(&queries) => {}
+        () = jobs::runner::run(queries.clone()) => {}
         () = grace => {}
     }
 }
@@ -258,10 +261,11 @@ struct DrainQuery {
 
 /// Makes a node drain, move its data to other nodes, and exit.
 async fn drain(
-    State(state): State<Admin>,
+    State(queries): State<Arc<query::Queries>>,
     Query(query): Query<DrainQuery>,
     headers: HeaderMap,
 ) -> Result<&'static str, cache::Refusal> {
+    let state = &queries.admin;
     state.access.authorize(&headers)?;
     let Some(node) = query.node.filter(|node| *node != state.server.home().node.0) else {
         state.health.request_drain();
@@ -275,8 +279,7 @@ async fn drain(
     if !is_member {
         return refuse(StatusCode::NOT_FOUND, format!("no such node in this cluster: {node}"));
     }
-    match fanout::ask::<(), _>(cluster, NodeId(node), &fanout::AdminRequest::Drain, fanout::AdminRequest::TIMEOUT).await
-    {
+    match queries.ask(node, &query::Query::Drain, query::Query::TIMEOUT).await {
         Ok(()) => Ok("draining\n"),
         Err(reason) => refuse(StatusCode::BAD_GATEWAY, format!("node {node} does not respond: {reason}")),
     }
@@ -335,30 +338,14 @@ fn without_removed_peers(metrics: &str, server: &Server) -> String {
     metrics.split_inclusive('\n').filter(|line| peer(line).is_none_or(|node| members.contains(&node))).collect()
 }
 
-/// The body of `GET /status`. Its problems are those of this node.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct StatusAndProblems {
-    #[serde(flatten)]
-    pub status: Status,
-    #[serde(flatten)]
-    pub problems: problems::Problems,
-    /// Present once the node has begun to move its stores' data to other nodes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub moving: Option<forebay_cache::MoveProgress>,
-    /// Present once that move has ended without all the data.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub unmoved: Option<Unmoved>,
-}
-
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unmoved {
     pub reason: String,
     pub bytes: u64,
 }
 
-async fn status(State(state): State<Admin>) -> Json<StatusAndProblems> {
+async fn status(State(state): State<Admin>) -> Json<Status> {
     let own = problems::known(&state).into_iter().map(|finding| doctor::NodeFinding { node: None, finding });
-    let problems = problems::Problems { problems: own.collect() };
     let server = &state.server;
     let (opens, locks) = server.files.counts();
     let (clients, _) = server.clients.lock().counts();
@@ -368,7 +355,7 @@ async fn status(State(state): State<Admin>) -> Json<StatusAndProblems> {
         source: export.url.clone(),
         access: if export.options.read_only { "ro" } else { "rw" }.into(),
     };
-    let status = Status {
+    Json(Status {
         version: env!("CARGO_PKG_VERSION").into(),
         cluster: server.identity.cluster.clone(),
         state: if state.health.is_serving() { "serving" } else { "draining" }.into(),
@@ -393,9 +380,10 @@ async fn status(State(state): State<Admin>) -> Json<StatusAndProblems> {
         seals_copies: state.backup.is_some(),
         copies: backup_statuses(&state),
         fleet: state.fleet.as_ref().map(Fleet::status),
-    };
-    let unmoved = state.health.unmoved.lock().clone().map(|(reason, bytes)| Unmoved { reason, bytes });
-    Json(StatusAndProblems { status, problems, unmoved, moving: state.transfers.as_ref().and_then(|it| it.progress()) })
+        problems: own.collect(),
+        moving: state.transfers.as_ref().and_then(|it| it.progress()),
+        unmoved: state.health.unmoved.lock().clone().map(|(reason, bytes)| Unmoved { reason, bytes }),
+    })
 }
 
 /// The destinations with a backup or an error. Only the leader writes backups.

@@ -1,9 +1,11 @@
 //! Queries and commands that the contacted node sends to all nodes, itself included.
 //!
-//! Messages are JSON, so that releases interoperate as far as possible. A node of an earlier release reports that it
-//! does not know the topic.
+//! Messages are JSON, so that releases interoperate. Every query has a timeout, and an undecodable response counts as none.
+
+mod previous_release;
 
 use std::{
+    collections::BTreeMap,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -11,23 +13,42 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_cluster::{
-    control::Topic,
-    rpc::{Encoding, Raw, Rpc, Service},
+    control::{CallError, Topic},
+    peer_set::PeerSet,
+    rpc::{self, Encoding, Raw, Rpc, Service},
 };
 use forebay_meta::state::NodeId;
+use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
 use super::{
     Admin,
     cache::{JobContext, Pass, Task, Verb},
-    fanout::{self, Responses},
     savings::{Day, Savings},
 };
+
+/// Maximum concurrent queries to peers.
+const CONCURRENCY: usize = 64;
+/// The error of a node that answers no queries yet.
+pub(super) const STARTING: &str = "it is starting";
+
+/// Each node's response or error.
+pub type Responses<T> = BTreeMap<u64, Result<T, String>>;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Query {
+    /// The node's report for the live view. `into_ms` is the time since the last step of the requester's history.
+    Live {
+        into_ms: u64,
+    },
+    /// `interval_ms` is the time between the two samples.
+    Doctor {
+        interval_ms: u64,
+    },
+    /// Makes the node drain and exit.
+    Drain,
     /// With `checks_sources`, the node first repeats checks of its exports that are not recent.
     Problems {
         checks_sources: bool,
@@ -65,14 +86,14 @@ pub(super) enum Query {
     /// The next records of a trace, which begins at its first poll.
     PollTrace {
         id: u64,
-        filter: forebay_server::internal::CallFilter,
+        filter: forebay_server::calls::record::CallFilter,
     },
     EndTrace {
         id: u64,
     },
     /// What the node has cached of the stripes that it owns.
     Presence {
-        files: Vec<forebay_cache::internal::FileVersion>,
+        files: Vec<forebay_cache::manage::inspection::FileVersion>,
     },
     /// `file` is as for `State`.
     Waiters {
@@ -128,7 +149,9 @@ impl Queries {
     pub(super) fn start(admin: Admin, jobs: JobContext, responder: Box<dyn Responder>) -> Arc<Self> {
         let queries = Arc::new(Self { admin, jobs, day: Default::default(), responder });
         if let Some(cluster) = &queries.admin.cluster {
-            cluster.register_service(Arc::new(QueryHandler(Arc::downgrade(&queries))));
+            let handler = rpc::handler(Arc::new(QueryHandler(Arc::downgrade(&queries))));
+            previous_release::register(cluster, handler.clone());
+            cluster.register(Query::TOPIC, handler);
         }
         queries
     }
@@ -145,14 +168,14 @@ impl Queries {
 
     /// The other nodes that have not failed.
     pub(super) fn peers(&self) -> Vec<u64> {
-        fanout::peers(self.admin.cluster.as_deref()).into_iter().map(|node| node.0).collect()
+        let view = self.admin.cluster.as_ref().and_then(|cluster| cluster.view.borrow().clone());
+        view.map(|view| PeerSet::Live.in_view(&view).map(|(node, _)| node.0).collect()).unwrap_or_default()
     }
 
     pub(super) async fn ask_all<T: DeserializeOwned>(&self, query: &Query, timeout: Duration) -> Responses<T> {
-        let peers = fanout::ask_peers(self.admin.cluster.as_deref(), query, timeout);
-        let (mut responses, own) = tokio::join!(peers, self.ask(self.me(), query, timeout));
-        responses.insert(self.me(), own);
-        responses
+        let nodes = [self.me()].into_iter().chain(self.peers());
+        let calls: Vec<_> = nodes.map(|node| async move { (node, self.ask(node, query, timeout).await) }).collect();
+        stream::iter(calls).buffer_unordered(CONCURRENCY).collect().await
     }
 
     pub(super) async fn ask<T: DeserializeOwned>(
@@ -161,10 +184,18 @@ impl Queries {
         query: &Query,
         timeout: Duration,
     ) -> Result<T, String> {
-        if let Some(cluster) = self.admin.cluster.as_ref().filter(|_| node != self.me()) {
-            return fanout::ask(cluster, NodeId(node), query, timeout).await;
-        }
-        let response = self.answer(query.clone()).await.and_then(serde_json::from_value);
+        let response = match self.admin.cluster.as_ref().filter(|_| node != self.me()) {
+            None => self.answer(query.clone()).await.and_then(serde_json::from_value),
+            Some(cluster) => match cluster
+                .control
+                .call(NodeId(node), previous_release::topic(query), Query::encode(query), timeout)
+                .await
+            {
+                Ok(response) => serde_json::from_slice(&response),
+                Err(error) if error.is_unknown_topic() => return Err(STARTING.into()),
+                Err(CallError::NotSent(reason) | CallError::Unknown(reason)) => return Err(reason),
+            },
+        };
         response.map_err(|error| format!("cannot decode its response: {error}"))
     }
 
@@ -177,7 +208,10 @@ struct QueryHandler(Weak<Queries>);
 
 #[async_trait]
 impl Service<Query> for QueryHandler {
-    async fn handle(&self, _from: NodeId, query: Query) -> Option<Bytes> {
+    async fn handle(&self, from: NodeId, query: Query) -> Option<Bytes> {
+        if let Query::Drain = query {
+            tracing::info!(by = from.0, "drain requested through another node");
+        }
         let response = self.0.upgrade()?.answer(query).await.ok()?;
         serde_json::to_vec(&response).ok().map(Bytes::from)
     }

@@ -15,7 +15,7 @@ use super::{
 /// The forecasts of one or more nodes. They are rates, because each node has its own period.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Rates {
+pub struct Rates {
     is_ready: bool,
     capacity: u64,
     working_set: u64,

@@ -16,7 +16,10 @@ use axum::{
     response::Response,
 };
 use forebay_cluster::rpc::Rpc as _;
-use forebay_server::internal::{CallFilter, CallRecord, PAGE_MAX, TracePage};
+use forebay_server::calls::{
+    PAGE_MAX, TracePage,
+    record::{CallFilter, CallRecord},
+};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 

@@ -8,8 +8,6 @@ use forebay_exports::source::network::{NetworkSource, RemoteSources};
 use forebay_server::slowest::WINDOW_MS;
 use serde::{Deserialize, Serialize};
 
-use super::sizing::{Rates, Sizing};
-
 /// The interval between the snapshots of [`RecentWaits`].
 const SNAPSHOT_MS: u64 = 60_000;
 
@@ -37,22 +35,7 @@ pub(crate) struct ExportWaits {
 
 /// By the name of the export.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Waits(pub(crate) BTreeMap<String, ExportWaits>);
-
-/// A JSON object with additional fields, which earlier releases neither send nor read.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct WithWaits<T> {
-    #[serde(flatten)]
-    pub(crate) rest: T,
-    #[serde(default)]
-    pub(crate) waits: Waits,
-    /// In a node's report.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) forecast: Option<Rates>,
-    /// In the merged view.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) sizing: Option<Sizing>,
-}
+pub struct Waits(pub(crate) BTreeMap<String, ExportWaits>);
 
 /// What removes a wait, other than what the export already has.
 fn remedy(cause: WaitCause, source: Option<&NetworkSource>) -> &'static str {
@@ -67,7 +50,7 @@ fn remedy(cause: WaitCause, source: Option<&NetworkSource>) -> &'static str {
 
 /// The description and the remedy of the cause with this label.
 pub(crate) fn explain(network: &RemoteSources, export: &str, label: &str) -> (String, String) {
-    let Some(cause) = forebay_cache::internal::wait_cause(label) else { return (label.into(), String::new()) };
+    let Some(cause) = forebay_cache::WaitCause::from_label(label) else { return (label.into(), String::new()) };
     let source = network.sources().into_iter().find(|source| source.export == export);
     (cause.description().into(), remedy(cause, source.as_deref()).into())
 }
@@ -160,21 +143,5 @@ pub(super) mod tests {
         let mut sum = recent.in_window(waits(&[("open", 3_600.0)]));
         sum.add(waits(&[("open", 5.0), ("data", 1.0)]));
         assert_eq!(sum, waits(&[("open", 605.0), ("data", 1.0)]));
-    }
-
-    #[test]
-    fn reports_of_earlier_releases_are_compatible_in_both_directions() {
-        use crate::live::view::NodeReport;
-        let old: WithWaits<NodeReport> =
-            serde_json::from_slice(&serde_json::to_vec(&NodeReport::default()).unwrap()).unwrap();
-        assert_eq!(old.waits, Waits::default());
-        let new = serde_json::to_vec(&WithWaits {
-            rest: NodeReport::default(),
-            waits: waits(&[("open", 1.0)]),
-            forecast: None,
-            sizing: None,
-        })
-        .unwrap();
-        assert_eq!(serde_json::from_slice::<NodeReport>(&new).unwrap(), NodeReport::default());
     }
 }

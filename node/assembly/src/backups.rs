@@ -9,11 +9,12 @@ use forebay_exports::{
 };
 use forebay_meta::MetadataStore;
 use forebay_recovery::{
+    Candidate, Destination,
     backup::{
         HIDDEN,
         scheduler::{BackupProducer, BackupScheduler},
     },
-    internal::{Candidate, Destination, write_backups},
+    write_backups,
 };
 use forebay_server::{files::ExportOptions, server::Server};
 

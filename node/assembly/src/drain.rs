@@ -5,7 +5,6 @@ use std::time::Duration;
 use forebay_cache::handoff;
 use forebay_cluster::membership::Cluster;
 use forebay_config::Rebalance;
-use forebay_server::internal::recall_write_delegations;
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
@@ -55,11 +54,10 @@ impl Node {
             fleet.mark_draining();
         }
         let returns = self.services.has_persistent_disks == Some(true) && !departure.is_for_good;
-        let is_stop =
-            returns && cluster.as_ref().is_some_and(|cluster| forebay_cluster::internal::declare_stop(cluster));
+        let is_stop = returns && cluster.as_ref().is_some_and(|cluster| cluster.declare_stop());
         if let Some(cluster) = cluster {
             // All nodes may be stopping, and no record of a delegation outlasts them.
-            if timeout(RECALL_TIME.min(time / 4), recall_write_delegations(server)).await.is_err() {
+            if timeout(RECALL_TIME.min(time / 4), server.recall_write_delegations()).await.is_err() {
                 tracing::warn!("some clients have not returned their write delegations, and may have unsent data");
             }
             self.withdraw(cluster, departure, deadline).await;
@@ -84,12 +82,12 @@ impl Node {
                 tracing::warn!("the drain has timed out before the final backup was complete");
             }
         }
-        if let Some(held) = forebay_server::internal::HeldFiles::of(server) {
+        if let Some(held) = forebay_server::HeldFiles::of(server) {
             network.leave_opens(&held).await;
         }
         network.close().await;
         server.plane.close().await;
-        if timeout(AUDIT_TIME, forebay_server::internal::calls(server).flush_audit_log()).await.is_err() {
+        if timeout(AUDIT_TIME, server.calls.flush_audit_log()).await.is_err() {
             tracing::warn!("the log is too slow; the last audit lines may be lost");
         }
         let exporter = self.tracing.lock().take();
@@ -118,7 +116,7 @@ impl Node {
         // The clients have moved, but a peer may still query a session that was here. Keep responding until the peers
         // know that this node has left.
         let (Some(coherence), Some(cache)) = (network.coherence(), network.cache()) else { return };
-        let leaving = forebay_cluster::internal::leave(cluster, forebay_coherence::internal::ring_epochs(coherence));
+        let leaving = cluster.leave(coherence.ring_epochs());
         if timeout_at(extended(deadline), leaving).await.is_err() {
             tracing::warn!("the drain has timed out while the quorum may still need this node");
         }
@@ -138,7 +136,7 @@ impl Node {
             if is_moved || transfers.is_none() { Ok(()) } else { Err("found no node to take the data") }
         };
         let outcome = tokio::select! {
-            outcome = forebay_cluster::internal::while_draining(cluster, hand_off) => {
+            outcome = cluster.while_draining(hand_off) => {
                 outcome.unwrap_or(Err("is impossible in quarantine"))
             }
             () = departure.hurry.cancelled() => Err("was interrupted by a signal"),

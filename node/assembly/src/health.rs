@@ -31,13 +31,12 @@ pub struct Health {
     checks: Mutex<CheckHistory>,
     failed: AtomicU32,
     drain: CancellationToken,
-    /// Unstable.
     pub floating: Mutex<FloatingHealth>,
-    /// Unstable. Why a drain has ended with data that it has not moved, and how many bytes.
+    /// Why a drain has ended with data that it has not moved, and how many bytes.
     pub unmoved: Mutex<Option<(String, u64)>>,
-    /// Unstable. What the last reload of the configuration has not applied.
+    /// What the last reload of the configuration has not applied.
     pub unapplied: Mutex<Option<String>>,
-    /// Unstable. The node's RPC programs that another server has registered with the machine's port mapper.
+    /// The node's RPC programs that another server has registered with the machine's port mapper.
     pub foreign_programs: Mutex<BTreeSet<&'static str>>,
 }
 
@@ -79,12 +78,10 @@ impl Health {
         !self.is_draining.load(Ordering::Acquire)
     }
 
-    /// Unstable.
     pub fn set_admin_exposed(&self, is_exposed: bool) {
         self.is_admin_exposed.store(is_exposed, Ordering::Relaxed);
     }
 
-    /// Unstable.
     pub fn is_admin_exposed(&self) -> bool {
         self.is_admin_exposed.load(Ordering::Relaxed)
     }
@@ -94,7 +91,7 @@ impl Health {
         self.is_draining.store(true, Ordering::Release);
     }
 
-    /// Unstable. Records a health check and returns its result. `can_serve`: whether the node can serve.
+    /// Records a health check and returns its result. `can_serve`: whether the node can serve.
     pub fn check(&self, can_serve: bool) -> bool {
         self.checks.lock().record(Instant::now());
         let is_serving = self.is_serving();

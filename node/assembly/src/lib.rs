@@ -2,11 +2,8 @@
 //!
 //! A node starts in this order: membership and metadata store, storage, NFS server, listener, background tasks. A
 //! cluster node enters the ring only after every step that can fail.
-//!
-//! Unstable: the compatibility promise covers only what `forebay-node` re-exports.
 
 mod backups;
-mod compat;
 mod drain;
 pub mod fleet;
 mod floating;
@@ -25,7 +22,10 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use forebay_cache::Transfers;
-use forebay_cluster::{internal::Inquiry, join::JoinError, membership::Cluster};
+use forebay_cluster::{
+    join::{JoinError, inquiry::Inquiry},
+    membership::Cluster,
+};
 use forebay_config::{ExportSettings, Rebalance, Settings, TlsConfig};
 use forebay_exports::{Exports, backups::BackupExports, source::network::RemoteSources};
 use forebay_meta::MetadataStore;
@@ -131,7 +131,7 @@ async fn open_and_assemble(
         Recovery::new(home, settings.backup.key.clone(), (places, exports.clone()), settings.grace, requests);
     let seeds = membership::seeds(&cluster, &around);
     let inquiry = Inquiry::new(&cluster, around.platform.join_transport(), seeds.clone());
-    forebay_recovery::internal::set_contacts(&recovery, &cluster, inquiry);
+    recovery.set_contacts(&cluster, inquiry);
     Box::pin(recovery.settle(status)).await?;
     status.send_replace("waiting for a quorum of the cluster".into());
     let joining = Box::pin(membership::join((cluster, seeds), &settings, &around, &recovery));
@@ -184,7 +184,7 @@ async fn assemble(
     };
     server.set_id_map(network.id_map().clone());
     if settings.has_no_balancer {
-        forebay_server::internal::declare_no_balancer(&server);
+        server.declare_no_balancer();
     }
     server.traffic.set_limits(settings.client_limits);
     let me = cluster.as_ref().map_or(0, |cluster| cluster.me.0);

@@ -4,7 +4,6 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use forebay_cluster::{
-    internal::set_stores,
     join::Seeds,
     membership::{Cluster, NodeOptions},
     options::ClusterConfig,
@@ -62,7 +61,7 @@ pub(super) async fn record_cache(cluster: &Arc<Cluster>, settings: &Settings, ne
     let member = cluster.clone();
     let record = move || {
         let (member, stores) = (member.clone(), stores.clone());
-        async move { member.set_cache_bytes(bytes).await && set_stores(&member, stores).await }
+        async move { member.set_cache_bytes(bytes).await && member.set_stores(stores).await }
     };
     if !record().await {
         cluster.run(async move {

@@ -5,7 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use forebay_server::{internal::hand_over_holds, server::Server};
+use forebay_server::server::Server;
 use futures_util::StreamExt as _;
 use tokio::time::{Instant, timeout_at};
 
@@ -50,7 +50,7 @@ pub async fn migrate_clients(server: &Arc<Server>, health: &Health, fleet: Optio
     // Clients that got a client ID just before the drain began may have created a session since.
     let _ = timeout_at(deadline, migrate_all(server)).await;
     let now = Instant::now();
-    if timeout_at(deadline.clamp(now + HANDOVER_TIME_MIN, now + HANDOVER_TIME_MAX), hand_over_holds(server)).await
+    if timeout_at(deadline.clamp(now + HANDOVER_TIME_MIN, now + HANDOVER_TIME_MAX), server.hand_over_holds()).await
         != Ok(true)
     {
         tracing::warn!("cannot pass on all open files; those that have lost their names may become unreadable");

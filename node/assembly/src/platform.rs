@@ -46,7 +46,7 @@ impl Platform for ThisMachine {
     }
 
     fn join_transport(&self) -> Arc<dyn JoinTransport> {
-        forebay_cluster::internal::tls_transport()
+        forebay_cluster::join::inquiry::tls_transport()
     }
 
     async fn join(

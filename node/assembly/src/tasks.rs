@@ -64,7 +64,10 @@ impl BackgroundTasks {
             tasks.spawn_until_stopped("the sweep of file descriptors", sweep(server.clone()));
         }
         tasks.spawn_until_stopped("the recall of delegations", recalls::watch(server.clone()));
-        tasks.spawn_until_stopped("the review of holds", forebay_server::internal::watch_holds(server.clone()));
+        tasks.spawn_until_stopped("the review of holds", {
+            let server = server.clone();
+            async move { server.watch_holds().await }
+        });
         tasks.spawn_until_stopped("the migration of locks", forebay_server::ops::lock::migrate(server.clone()));
         let floating_names = settings.floating_addresses.iter().map(ToString::to_string);
         let (monitored, names): (_, Vec<_>) =

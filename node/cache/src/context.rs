@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use forebay_percore::ReadMostly;
 use forebay_vfs::{
-    Credentials, SourceFsid, SpaceAttributes, internal::Client, remote::RemoteSource, shared_calls::SharedCalls,
+    Credentials, SourceFsid, SpaceAttributes, remote::RemoteSource, shared_calls::SharedCalls, volume::caching::Client,
 };
 use parking_lot::Mutex;
 

@@ -17,10 +17,7 @@ use parking_lot::Mutex;
 
 use super::{
     key::Key,
-    prefetch::{
-        open_pattern::OpenSequence,
-        series::{Order, suffix},
-    },
+    prefetch::series::{Order, suffix},
 };
 
 /// The prefix of silly-rename names, which are hidden from directory listings.
@@ -125,8 +122,6 @@ pub struct Listing {
     /// first use.
     sorted: Vec<u32>,
     ranks: Vec<u32>,
-    /// Only for [`CachedDirPage::on_open`].
-    pub(crate) opens: OpenSequence,
 }
 
 #[derive(Debug)]
@@ -246,39 +241,6 @@ impl Listing {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// A page whose object keys equal their cookies.
-    fn page(cookies: Range<u64>) -> Arc<CachedDirPage> {
-        let entry = |cookie| CachedDirEntry { cookie, key: u128::from(cookie).into(), name_end: 0 };
-        let entries: Box<[CachedDirEntry]> = cookies.clone().map(entry).collect();
-        Arc::new(CachedDirPage {
-            dir: Key::NONE,
-            subdirectories: Box::default(),
-            requested_at: Instant::now(),
-            entries,
-            names: Bytes::new(),
-            failed: Vec::new(),
-            eof: false,
-            verifier: 0,
-            last: cookies.end - 1,
-            validated: Mutex::default(),
-            listing: OnceLock::new(),
-        })
-    }
-
-    #[allow(deprecated)]
-    #[test]
-    fn sequential_open_prefetch_crosses_page_boundaries() {
-        let (first, second, other) = (page(1..51), page(51..91), page(91..100));
-        let latest = Listing::add(&Weak::new(), 0, &first).expect("the first page starts a listing");
-        assert!(Listing::add(&latest, 50, &second).is_none());
-        assert!(Listing::add(&latest, 50, &other).is_some(), "that cookie already has a successor page");
-        let (now, mut fetched) = (Instant::now(), Vec::new());
-        for (page, index) in (0..50).map(|index| (&first, index)).chain((0..40).map(|index| (&second, index))) {
-            fetched.extend(page.on_open(index, false, || now));
-        }
-        assert_eq!(fetched, (3..91).collect::<Vec<u128>>());
-    }
 
     #[test]
     fn cached_entry_is_24_bytes() {

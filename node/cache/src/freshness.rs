@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use forebay_vfs::{FileKind, internal::Client};
+use forebay_vfs::{FileKind, volume::caching::Client};
 
 use crate::{
     file::{FileState, Freshness},

@@ -14,7 +14,6 @@ mod acl;
 mod attributes;
 mod churn;
 mod cluster;
-mod compat;
 mod context;
 mod counters;
 mod data;
@@ -24,8 +23,6 @@ mod directory;
 mod file;
 mod freshness;
 mod inheritance;
-#[doc(hidden)]
-pub mod internal;
 mod key;
 mod listed_names;
 mod lookup_marks;
@@ -59,13 +56,11 @@ use std::{
 use forebay_store::Cache;
 use forebay_vfs::{
     Credentials, SourceError,
-    internal::Client,
     remote::{Purpose, RemoteSource, RequestContext},
+    volume::caching::Client,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-#[doc(hidden)]
-pub use self::compat::root::*;
 use self::{
     attributes::AttributeCache, context::Context, counters::CachedCounters, data::DataCache, directory::DirectoryCache,
     inheritance::InheritanceQueue, ownership::Standalone, prefetcher::Prefetcher, repair::Repair,
@@ -287,6 +282,22 @@ impl CachedSource {
     pub fn invalidate_metadata(&self) {
         self.attributes.clear();
         self.directories.pages.clear();
+    }
+
+    /// Declares whether the source changes only through the cache. Writers then keep the attribute timeouts of readers.
+    pub fn set_sole_writer(&self, is_sole_writer: bool) {
+        self.context.set_sole_writer(is_sole_writer);
+    }
+
+    /// By how many seconds the source's clock is ahead of this node's, if recent mutations have shown an offset.
+    pub fn clock_offset(&self) -> Option<i64> {
+        self.context.clock.proven_offset()
+    }
+
+    /// Completes when the last reference to the cache has been dropped.
+    pub fn until_dropped(&self) -> impl Future<Output = ()> + Send + use<> {
+        let mut in_use = self.in_use.subscribe();
+        async move { while in_use.changed().await.is_ok() {} }
     }
 }
 

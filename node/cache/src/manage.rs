@@ -8,7 +8,7 @@
 //! * Dropping a future cancels the work. Only requests that are already in flight complete.
 //! * Files that are deleted during the walk are counted, but are not failures.
 
-pub(crate) mod inspection;
+pub mod inspection;
 pub mod progress;
 mod queue;
 pub mod selection;
@@ -25,14 +25,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use forebay_store::{ChunkKey, PinLimit, Present, internal::parts};
+use forebay_store::{ChunkKey, PinLimit, Present, parts};
 use forebay_vfs::{Credentials, FileAttributes, FileKind, SourceError};
 use globset::GlobMatcher;
 use serde::{Deserialize, Serialize};
-use tokio::sync::mpsc;
 
 use self::{
-    inspection::CheckedFile,
     progress::Progress,
     selection::{Selection, Stripes},
     walk::{RetryTimer, Step, TreeEntry, Walk},
@@ -41,8 +39,6 @@ use super::{
     CHUNK, CachedFile, CachedSource,
     policy::{SMALL_FILE_MAX, is_stable, version_of},
 };
-#[doc(hidden)]
-pub use crate::compat::tally;
 
 /// Why a path cannot be resolved. `at` is its prefix up to the failing component, relative to the export's root.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -272,11 +268,6 @@ impl Target {
         SelectedTarget { target: self, selection, stripes: Stripes(ring) }
     }
 
-    /// As [`SelectedTarget::check`], for all of the target.
-    pub async fn check(&self, progress: &Progress, rows: Option<&mpsc::Sender<FileRow>>) {
-        self.select(Selection::default()).check(progress, rows).await;
-    }
-
     /// As [`SelectedTarget::evict`], for all of the target.
     pub async fn evict(&self, progress: &Progress) {
         self.select(Selection::default()).evict(progress).await;
@@ -355,13 +346,6 @@ impl SelectedTarget<'_> {
 
     fn walk(&self) -> Walk<'_> {
         Walk::new(self, false, Arc::new(RetryTimer::new(Duration::ZERO)))
-    }
-
-    /// Totals how much is cached, and sends one row for each file to `rows`, if given. Metadata that has expired under
-    /// the policy is fetched again. With `own_stripes_only`, the totals still describe this node's whole cache, and
-    /// `present_bytes` are the cached bytes of its own stripes.
-    pub async fn check(&self, progress: &Progress, rows: Option<&mpsc::Sender<FileRow>>) {
-        self.inspect(progress, None, rows.map(|rows| (rows, |file: CheckedFile| file.row))).await;
     }
 
     /// Evicts the files' data, dentries, attributes and directory pages, and unpins the files.

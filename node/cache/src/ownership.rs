@@ -12,7 +12,7 @@ use forebay_meta::state::{FileKey, NodeId};
 use forebay_proto::cluster::Ring;
 use forebay_store::{
     ChunkKey,
-    internal::parts::{self, Blocks},
+    parts::{self, Blocks},
 };
 use forebay_vfs::{
     FileAttributes, ObjectId, SourceError,

@@ -33,12 +33,12 @@ use forebay_proto::cluster::{
 };
 use forebay_store::{
     Cache, ChunkKey, Fill,
-    internal::parts::{self, Blocks},
+    parts::{self, Blocks},
 };
 use forebay_vfs::{
     Credentials, FileKind, ObjectId, SourceError,
-    internal::Client,
     remote::{LookupOptions, LookupTarget, Purpose, RequestContext},
+    volume::caching::Client,
 };
 use futures_util::{FutureExt, future::BoxFuture};
 use parking_lot::RwLock;

@@ -59,7 +59,7 @@ pub struct Policy {
 }
 
 /// The data of files up to this size is piggybacked on the lookup for an OPEN.
-pub const SMALL_FILE_MAX: u64 = forebay_store::internal::SMALL_CHUNK_MAX as u64;
+pub const SMALL_FILE_MAX: u64 = forebay_store::SMALL_CHUNK_MAX as u64;
 
 /// The period of the one-second rule, for which one validation serves.
 pub const OPEN_VALIDITY: Duration = Duration::from_secs(1);

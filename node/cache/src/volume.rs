@@ -14,12 +14,11 @@ use forebay_vfs::{
     AccessMask, Credentials, FileAttributes, FileKind, NewObject, ObjectId, SeekWhat, SetAttributes, SourceError,
     SourceFsid, SourceHandle, SpaceAttributes, XattrSet,
     acl::{Acl, AclModel},
-    internal::CachingVolume,
     referral::Referral,
     remote::{DirectoryChange, LookupOptions, LookupTarget, OpenPin},
     volume::{
         AccessAndAttributes, Created, EntrySink, FileAt, ListLimits, MaxAge, NameIn, NeedsPin, Object, PinnedFile,
-        Renamed, Volume, WriteDone, downcast, downcast_arc,
+        Renamed, Volume, WriteDone, caching::CachingVolume, downcast, downcast_arc,
     },
 };
 
@@ -248,7 +247,7 @@ fn reject_reserved(name: &[u8]) -> Result<()> {
 
 #[async_trait]
 impl Volume for CachedVolume {
-    fn internal(&self) -> Option<&dyn CachingVolume> {
+    fn as_cache(&self) -> Option<&dyn CachingVolume> {
         Some(self)
     }
 
@@ -301,14 +300,6 @@ impl Volume for CachedVolume {
             _ => return None,
         };
         file.map(|file| self.0.attributes_since(file, since)).transpose()
-    }
-
-    fn attributes_since(&self, object: &dyn Object, began: Instant) -> Option<Result<FileAttributes>> {
-        self.cached_attributes(object, MaxAge::Since(began))
-    }
-
-    fn attributes_lately(&self, object: &dyn Object) -> Option<Result<FileAttributes>> {
-        self.cached_attributes(object, MaxAge::AttributeTimeout)
     }
 
     async fn probe(&self, user: &Credentials, objects: &[ObjectId]) -> Result<Vec<Result<()>>> {
@@ -463,7 +454,7 @@ impl Volume for CachedVolume {
     }
 
     async fn revalidate_for_stateless_open(&self, user: &Credentials, file: &Arc<dyn Object>) -> Result<()> {
-        self.open_statelessly(user, file, forebay_vfs::internal::Stateless::Nfs3, Instant::now()).await.map(drop)
+        self.open_statelessly(user, file, forebay_vfs::volume::caching::Stateless::Nfs3, Instant::now()).await.map(drop)
     }
 
     async fn parent(&self, user: &Credentials, dir: &Arc<dyn Object>) -> Result<Option<Arc<dyn Object>>> {

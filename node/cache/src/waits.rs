@@ -2,13 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use forebay_telemetry::{internal::note_wait, metrics::Count};
-use forebay_vfs::internal::ServerWait;
+use forebay_telemetry::{metrics::Count, trace::note_wait};
+use forebay_vfs::volume::caching::ServerWait;
 use metrics::counter;
 
 /// Why a client's operation waited for the source, for the node that owns the file, or for a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum WaitCause {
     /// Close-to-open revalidation.
     Open,
@@ -22,11 +21,9 @@ pub enum WaitCause {
     Metadata,
     /// File data was not cached.
     Data,
-    /// Unstable. A mutation or a COMMIT.
-    #[doc(hidden)]
+    /// A mutation or a COMMIT.
     Mutation,
-    /// Unstable. A byte-range lock, including the time between the requests for one that is held.
-    #[doc(hidden)]
+    /// A byte-range lock, including the time between the requests for one that is held.
     Lock,
 }
 
@@ -90,6 +87,11 @@ impl WaitCause {
             Self::Mutation => "a local disk for temporary files, or fewer and larger writes",
             Self::Lock => "fewer locks, or forebay locks to find their holders",
         }
+    }
+
+    /// The cause with this metric label.
+    pub fn from_label(label: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|cause| cause.label() == label)
     }
 }
 

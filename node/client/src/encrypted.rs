@@ -15,9 +15,6 @@ use tokio::{
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-#[doc(hidden)]
-pub use crate::compat::encrypted::*;
-
 /// Maximum size of a reply that [`round_trip`] accepts, ample for the AUTH_TLS probe.
 const REPLY_MAX: u32 = 1024;
 const READ_BYTES: usize = 128 << 10;

@@ -20,9 +20,6 @@ use forebay_proto::{
 
 use super::{CallError, Connection, connection::accepted};
 
-#[doc(hidden)]
-pub use crate::compat::layouts::*;
-
 /// The `maxcount` for layouts and device addresses, as in Linux.
 const MAX_COUNT: u32 = 4096;
 

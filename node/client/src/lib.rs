@@ -4,7 +4,6 @@
 //! sequence ID increases by one with each call.
 
 mod back_channel;
-mod compat;
 mod connection;
 pub mod encrypted;
 pub mod layouts;

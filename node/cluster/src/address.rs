@@ -7,9 +7,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use anyhow::Context;
 
-#[doc(hidden)]
-pub use crate::compat::address::*;
-
 /// Unassigned documentation addresses (RFC 5737, RFC 3849), used to look up the default route.
 const ROUTE_PROBES: [SocketAddr; 2] = [
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 1),

@@ -10,9 +10,6 @@ use bytes::Bytes;
 use forebay_meta::{MetadataStore, state::NodeId};
 use parking_lot::RwLock;
 
-#[doc(hidden)]
-pub use crate::compat::control::*;
-
 /// Maximum size of a request or response. Fits a directory page or the data of a small file, with its metadata.
 pub const MESSAGE_MAX: usize = 4 << 20;
 

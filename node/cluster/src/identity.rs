@@ -37,9 +37,6 @@ use rustls::{
     version::TLS13,
 };
 
-#[doc(hidden)]
-pub use crate::compat::identity::*;
-
 /// The ALPN name of the chunk protocol. It prevents cross-protocol use of the certificates.
 const ALPN: &[u8] = b"forebay-peer";
 /// The ALPN name of the chunk protocol without encryption after the handshake.

@@ -7,16 +7,11 @@ pub mod address;
 #[cfg(feature = "member")]
 pub mod chunks;
 pub mod codec;
-mod compat;
 pub mod control;
 #[cfg(feature = "member")]
-#[doc(hidden)]
 pub mod host;
 #[cfg(feature = "member")]
 pub mod identity;
-#[cfg(feature = "member")]
-#[doc(hidden)]
-pub mod internal;
 #[cfg(feature = "member")]
 pub mod join;
 #[cfg(feature = "member")]
@@ -44,9 +39,6 @@ use forebay_meta::{
     State,
     state::{NodeId, NodeRecord, NodeState, RingRecord},
 };
-
-#[doc(hidden)]
-pub use crate::compat::root::*;
 
 /// Duration of a peer lease: how long a grant holder may use a file owner's grants without a renewal.
 pub const PEER_LEASE_MS: u64 = 3_000;

@@ -10,9 +10,6 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-#[doc(hidden)]
-pub use crate::compat::listen::*;
-
 /// The idle time of a connection between nodes before its first keepalive probe.
 const KEEPALIVE: Duration = Duration::from_secs(15);
 

@@ -9,7 +9,6 @@ use crate::View;
 
 /// A selection of the other nodes by their membership state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum PeerSet {
     /// The nodes that have not failed. A joining node is included, although it may not handle every topic yet.
     Live,

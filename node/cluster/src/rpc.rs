@@ -36,7 +36,6 @@ pub trait Encoding<T> {
 
 /// The format of [`crate::codec`]: a version byte, then postcard. New topics use it.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Postcard;
 
 impl<T: Serialize + DeserializeOwned> Encoding<T> for Postcard {
@@ -51,7 +50,6 @@ impl<T: Serialize + DeserializeOwned> Encoding<T> for Postcard {
 
 /// No bytes, for a message without content. The receiver ignores any that arrive.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Empty;
 
 impl<T: Default> Encoding<T> for Empty {
@@ -66,7 +64,6 @@ impl<T: Default> Encoding<T> for Empty {
 
 /// Exactly eight bytes, the most significant first.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct BigEndian;
 
 impl Encoding<u64> for BigEndian {
@@ -81,7 +78,6 @@ impl Encoding<u64> for BigEndian {
 
 /// The bytes as they are, for a response whose type depends on the request.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Raw;
 
 impl Encoding<Bytes> for Raw {

@@ -48,8 +48,6 @@ use tonic::{
     transport::{Channel, Uri, server::Connected},
 };
 
-#[doc(hidden)]
-pub use crate::compat::transport::*;
 use crate::{
     chunks::{PeerMetrics, Refused},
     control::{CallError, Control, Handler, Handlers, MESSAGE_MAX, Topic},
@@ -70,7 +68,7 @@ use schema::{
 };
 
 /// The refusal of a join request. Released nodes send this text.
-pub(crate) const JOIN_REJECTED: &str = "join request rejected; check the join token";
+pub const JOIN_REJECTED: &str = "join request rejected; check the join token";
 /// The ALPN name of HTTP/2 for Raft and heartbeats, which the lease threads serve. Earlier releases choose `h2` instead.
 const ALPN_LEASE: &[u8] = b"forebay-lease";
 const FRAME_MAX: usize = MESSAGE_MAX + 1024;
@@ -113,7 +111,6 @@ pub struct PeerAuth {
 
 impl PeerAuth {
     /// A connection without a certificate. Not part of the stable interface.
-    #[doc(hidden)]
     pub fn anonymous(binding: [u8; BINDING_BYTES], address: SocketAddr) -> Self {
         Self { chain: None, binding, address }
     }

@@ -45,8 +45,6 @@ use super::{
     messages::{FileRequest, Message, NameResolution, Response},
     remote_intent::{INTENT_TIMEOUT, RemoteIntent, RemoteIntentId, RemoteIntentRequest},
 };
-#[doc(hidden)]
-pub use crate::compat::coherence::*;
 
 /// Number of nodes reported as locations of a stripe: the stripe owner and two successors.
 const DATA_HOLDERS_MAX: usize = 3;
@@ -605,9 +603,8 @@ impl Coherence {
             inner.owner.epoch()
         };
         // Building a large ring is slow, so do it outside the lock. Only this task changes rings.
-        let token = |node: NodeId| {
-            self.metadata.get().map_or(node.0, |it| it.read(|state| forebay_meta::internal::ring_token(state, node)))
-        };
+        let token =
+            |node: NodeId| self.metadata.get().map_or(node.0, |it| it.read(|state| state.nodes.ring_token(node)));
         let new_rings = RingHistory::changes_since(epoch, &view, |record| RingHistory::build_with(record, token));
         let has_changed = !new_rings.is_empty();
         let mut inner = self.inner.write();
@@ -678,6 +675,11 @@ impl Coherence {
                 }
             });
         }
+    }
+
+    /// Subscribes to [`Coherence::epoch`].
+    pub fn ring_epochs(&self) -> tokio::sync::watch::Receiver<u64> {
+        self.ring_epoch.subscribe()
     }
 }
 

@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 
 /// The cached metadata that must be revalidated before its next use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Expiry {
     /// All of the export's.
     All,

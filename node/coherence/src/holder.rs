@@ -54,7 +54,6 @@ pub struct GrantRequest {
 
 /// Counters that change whenever one of a holder's grants may have become invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct GrantGeneration {
     /// Changes with each invalidation.
     pub invalidations: u64,

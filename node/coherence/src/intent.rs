@@ -344,12 +344,6 @@ impl Coherence {
             backoff *= 2;
         }
     }
-
-    /// The name that [`WriteIntent::release`] had in release 0.1.0.
-    #[deprecated(note = "use `WriteIntent::release`")]
-    pub async fn let_go(intent: WriteIntent, after: Option<&FileAttributes>) {
-        intent.release(after).await;
-    }
 }
 
 /// Guard for a request about an intent at a peer. It retracts the intent on drop unless `intent` was cleared.

@@ -41,7 +41,6 @@ const REPEAT_AFTER: Duration = Duration::from_millis(250);
 
 /// A version of a file that a node has seen at the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct SourceVersion {
     pub file: FileKey,
     /// A digest of the attributes. Versions are compared for equality only.

@@ -16,14 +16,11 @@
 //! no node serves the earlier state.
 
 pub mod coherence;
-mod compat;
 mod expiry;
 mod expiry_scope;
 mod holder;
 mod inheritance;
 pub mod intent;
-#[doc(hidden)]
-pub mod internal;
 mod invalidation;
 mod last_change;
 pub mod messages;
@@ -38,8 +35,6 @@ mod tests;
 mod version_pair;
 mod writer;
 
-#[doc(hidden)]
-pub use compat::root::*;
 pub use expiry_scope::Expiry;
 pub use forebay_cluster::{DRIFT_MS, PEER_LEASE_MS};
 pub use holder::{GrantGeneration, GrantHolder, GrantRequest};

@@ -19,8 +19,6 @@ use forebay_vfs::{
 use serde::{Deserialize, Serialize};
 
 use super::owner::{HeartbeatReply, Refusal};
-#[doc(hidden)]
-pub use crate::compat::messages::*;
 
 /// Timeout of a request that does not involve the source.
 pub(super) const RPC_TIMEOUT: Duration = Duration::from_millis(900);
@@ -186,12 +184,6 @@ impl AttributeGrant {
     /// Attributes that may be older than the request.
     pub fn unverified(attributes: FileAttributes) -> Self {
         Self { validity: Validity::Unverified, ..Self::once(attributes) }
-    }
-
-    /// The name that [`AttributeGrant::unverified`] had in release 0.1.0.
-    #[deprecated(note = "use `unverified`")]
-    pub fn hearsay(attributes: FileAttributes) -> Self {
-        Self::unverified(attributes)
     }
 }
 

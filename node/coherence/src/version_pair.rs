@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 
 /// Version `to` of a file has the data of version `from`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Inheritance {
     pub file: FileKey,
     pub from: u64,

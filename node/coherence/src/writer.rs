@@ -37,7 +37,6 @@ struct OutstandingWrite {
 /// Get it from [`Owner::writer`](super::Owner::writer): the handoff waits for the writer, so the owner contains it and
 /// notifies it of changes to the node lease and the ring.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Writer {
     /// The end of the node lease.
     lease_until: u64,

@@ -8,7 +8,6 @@ use forebay_config::ExportSettings;
 use forebay_server::{
     encryption::TlsIdentity,
     files::{ExportOptions, Squash, export::DenyReason},
-    internal::Guards,
 };
 
 use super::{
@@ -55,9 +54,8 @@ pub fn show(arguments: &ShowArguments) -> anyhow::Result<()> {
                 // A derived export's options end with its origin.
                 let options = export.options.iter().map(String::as_str).filter(|option| !option.starts_with('('));
                 let config = ExportSettings::new(&export.name, &export.source, options)?;
-                let applies =
-                    |(rule, _): &(ExportOptions, Guards)| rule.deny_reason(*client, None) != Some(DenyReason::Network);
-                let rule = config.rules().into_iter().find(applies).unwrap_or((config.options, Guards::default()));
+                let applies = |rule: &ExportOptions| rule.deny_reason(*client, None) != Some(DenyReason::Network);
+                let rule = config.rules().into_iter().find(applies).unwrap_or(config.options);
                 describe_access(&rule, *client, identity.as_ref())
             }
         };
@@ -75,11 +73,7 @@ pub fn show(arguments: &ShowArguments) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn describe_access(
-    (options, guards): &(ExportOptions, Guards),
-    client: IpAddr,
-    identity: Option<&TlsIdentity>,
-) -> String {
+fn describe_access(options: &ExportOptions, client: IpAddr, identity: Option<&TlsIdentity>) -> String {
     let list = |items: Vec<String>| items.join(", ");
     match options.deny_reason(client, identity) {
         Some(DenyReason::Network) => {
@@ -115,8 +109,8 @@ fn describe_access(
     let has_nfs3 = options.serves_nfs3() && !options.requires_tls();
     let access = if options.read_only { "read only" } else { "read and write" };
     let limits = [
-        (guards.is_secure, "; only from reserved ports"),
-        (guards.refuses_locks, "; no locks"),
+        (options.is_secure, "; only from reserved ports"),
+        (options.refuses_locks, "; no locks"),
         (!has_nfs3, "; not over NFSv3"),
     ];
     let limits: String = limits.into_iter().filter_map(|(applies, text)| applies.then_some(text)).collect();

@@ -126,7 +126,7 @@ pub fn restore(arguments: &RestoreArguments) -> anyhow::Result<()> {
     let (name, reclaim) = (arguments.cluster.as_deref(), Duration::from_secs(arguments.reclaim_seconds));
     let reader = BufReader::with_capacity(1 << 20, backup);
     let (header, restored) = match arguments.dry_run {
-        true => forebay_recovery::internal::check_backup(reader, &key),
+        true => forebay_recovery::backup::restore::check(reader, &key),
         false => restore::restore(&arguments.data_dir, name, reclaim, reader, &key),
     }
     .with_context(|| format!("cannot restore from {}", path.display()))?;

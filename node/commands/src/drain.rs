@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use forebay_admin::{Status, StatusAndProblems, Unmoved, doctor::diagnose::bytes};
+use forebay_admin::{Status, Unmoved, doctor::diagnose::bytes};
 use forebay_telemetry::text::escape;
 
 use super::node::{Node, check_status};
@@ -43,7 +43,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let mut status = || -> Result<_, minreq::Error> {
         let response = minreq::get(format!("http://{admin}/status")).with_timeout(5).send()?;
         let text = response.as_str()?;
-        unmoved = serde_json::from_str::<StatusAndProblems>(text).ok().and_then(|it| it.unmoved).or(unmoved.take());
+        unmoved = serde_json::from_str::<Status>(text).ok().and_then(|it| it.unmoved).or(unmoved.take());
         Ok(Progress::parse(text))
     };
     let epoch = if arguments.no_wait { None } else { status().ok().flatten().map(|progress| progress.epoch) };
@@ -82,8 +82,7 @@ struct Progress {
 impl Progress {
     /// `None` while a node is starting.
     fn parse(text: &str) -> Option<Self> {
-        let Status { epoch, clients, .. } = serde_json::from_str(text).ok()?;
-        let moving = serde_json::from_str::<StatusAndProblems>(text).ok().and_then(|it| it.moving);
+        let Status { epoch, clients, moving, .. } = serde_json::from_str(text).ok()?;
         let moved = moving.map(|it| (it.done_bytes.saturating_mul(100).checked_div(it.bytes).unwrap_or(100), it.bytes));
         Some(Self { epoch, clients, moved })
     }

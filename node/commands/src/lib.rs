@@ -1,6 +1,4 @@
 //! The commands of `forebay` other than `serve`: their arguments and output. Reusable logic belongs in the other crates.
-//!
-//! Unstable: this crate is not covered by the compatibility promise.
 
 #[macro_use]
 pub mod output;
@@ -38,9 +36,8 @@ pub mod warm;
 use std::io::IsTerminal;
 
 use forebay_telemetry::{
-    internal::AUDIT_TARGET,
     text::escape,
-    trace::log::{LogFormat, WithCall},
+    trace::log::{AUDIT_TARGET, LogFormat, WithCall},
 };
 use tracing_subscriber::{EnvFilter, field::MakeExt as _, fmt::format};
 

@@ -6,7 +6,7 @@
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
 use forebay_cache::manage::progress::Failure;
-use forebay_telemetry::internal::encode_path;
+use forebay_telemetry::path_text::encode_path;
 
 /// Linux's PATH_MAX.
 const PATH_MAX: usize = 4096;

@@ -25,7 +25,6 @@ const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// Arguments.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
-#[non_exhaustive]
 pub struct Arguments {
     /// Attest that the nodes which do not respond are stopped. If they run, two clients can get the same lock.
     #[arg(long)]

@@ -21,7 +21,6 @@ Exit status: 0 all nodes have confirmed, 1 some have not or a path is in no expo
 /// Arguments.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
-#[non_exhaustive]
 pub struct Arguments {
     #[command(flatten)]
     paths: Paths,

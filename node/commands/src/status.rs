@@ -2,7 +2,7 @@
 
 use anyhow::Context as _;
 use forebay_admin::{
-    Status, StatusAndProblems,
+    Status,
     cluster::Members,
     doctor::{Severity, diagnose::bytes},
     problems::Problems,
@@ -40,12 +40,11 @@ pub struct Arguments {
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let text = fetch(arguments.node.admin, "/status", 5)?;
     let mut body: serde_json::Value = serde_json::from_str(&text).context("cannot decode the node's status")?;
-    let StatusAndProblems { status, problems, .. } =
-        serde_json::from_str(&text).context("cannot decode the node's status")?;
-    // A node of an earlier release has no list for the cluster.
+    let status: Status = serde_json::from_str(&text).context("cannot decode the node's status")?;
+    // A node that is stopping has no list for the cluster.
     let of_cluster =
         fetch(arguments.node.admin, "/v1/problems", 5).ok().and_then(|text| serde_json::from_str(&text).ok());
-    let Problems { problems } = of_cluster.unwrap_or(problems);
+    let problems = of_cluster.map_or_else(|| status.problems.clone(), |it: Problems| it.problems);
     let savings =
         fetch(arguments.node.admin, "/v1/savings", 5).ok().and_then(|text| serde_json::from_str::<Savings>(&text).ok());
     if arguments.json {
@@ -216,6 +215,9 @@ mod tests {
             access: "rw".into(),
         };
         let status = Status {
+            problems: Vec::new(),
+            moving: None,
+            unmoved: None,
             version: "1".into(),
             cluster: "c".into(),
             state: "serving".into(),

@@ -17,7 +17,6 @@ const TIMEOUT_SECONDS: u64 = 30;
 
 /// Arguments.
 #[derive(Debug, clap::Subcommand)]
-#[non_exhaustive]
 pub enum Arguments {
     /// Show the cluster version, and the version that each node supports.
     #[command(after_help = EXAMPLES)]

@@ -61,8 +61,7 @@ impl BackupConfig {
         config.remote().map(|_| config.clone())
     }
 
-    /// Unstable. The additional directory as an export, if it is at a file server.
-    #[doc(hidden)]
+    /// The additional directory as an export, if it is at a file server.
     pub fn remote(&self) -> Result<Option<ExportSettings>, ConfigError> {
         let Some(url) = self.to.as_ref().and_then(|to| to.to_str()).filter(|to| to.contains("://")) else {
             return Ok(None);

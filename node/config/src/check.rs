@@ -104,9 +104,7 @@ pub fn warnings(config: &Settings) -> Vec<String> {
         }
     }
     for (store, bytes) in config.cache.stores.iter().filter_map(|store| Some((store, config.cache.store_bytes?))) {
-        if let Some(room) =
-            forebay_store::internal::room_in(store).filter(|room| *room < bytes && !is_device_path(store))
-        {
+        if let Some(room) = forebay_store::room_in(store).filter(|room| *room < bytes && !is_device_path(store)) {
             let (bytes, room, store) = (show_size(bytes), show_size(room >> 20 << 20), store.display());
             found.push(format!("cache_size is {bytes}, but {store} has room for {room}; lower it, or leave it out"));
         }

@@ -20,8 +20,8 @@ impl ExportSettings {
         others.extend(limit.options.encrypted.then(|| "tls=required".to_owned()));
         others.extend((!limit.options.nfs3).then(|| "nfs3=off".to_owned()));
         others.extend(limit.options.looks_up_groups.then(|| "groups=server".to_owned()));
-        others.extend(limit.refuses_locks.then(|| "locks=off".to_owned()));
-        others.extend(limit.is_audited.then(|| "audit=on".to_owned()));
+        others.extend(limit.options.refuses_locks.then(|| "locks=off".to_owned()));
+        others.extend(limit.options.is_audited.then(|| "audit=on".to_owned()));
         others.extend(certificates.iter().flatten().map(|name| format!("certificate={name}")));
         certificates.map_or_else(ClientRules::of_nobody, |_| self.clients.within(&limit.clients)).stored_with(others)
     }

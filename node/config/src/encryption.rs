@@ -10,7 +10,6 @@ use anyhow::{Context as _, Result, ensure};
 use forebay_cluster::{identity::provider, membership::Cluster};
 use forebay_server::{
     encryption::{Encryption, Links, WrongNames},
-    kernel_tls,
     server::Server,
 };
 use metrics::gauge;
@@ -43,7 +42,7 @@ pub fn enable(server: &Server, config: &TlsConfig) -> Result<Arc<Encryption>> {
     };
     if let (Some(_), Ok(validity)) = (&tls, Validity::read(config)) {
         validity.publish();
-        let by = if kernel_tls::is_available() { "the kernel" } else { "this process (kernel TLS is unavailable)" };
+        let by = if forebay_ktls::is_available() { "the kernel" } else { "this process (kernel TLS is unavailable)" };
         tracing::info!(by, "TLS enabled for clients");
     }
     let encryption = Arc::new(Encryption::new(tls, config.is_required, wrong_names));

@@ -4,10 +4,7 @@ use std::{fmt::Write as _, path::PathBuf, time::Duration};
 
 use forebay_cache::{CachedOptions, Consistency, LookupCache, OnPartition, Policy};
 use forebay_meta::state::Feature;
-use forebay_server::{
-    files::{Delegations, Export, ExportOptions},
-    internal::Guards,
-};
+use forebay_server::files::{Delegations, Export, ExportOptions};
 use forebay_sources::budget::BudgetMode;
 use forebay_vfs::units;
 
@@ -31,8 +28,6 @@ pub struct ExportSettings {
     pub clients: ClientRules,
     /// The options that do not concern `clients`.
     pub(crate) others: Vec<String>,
-    pub refuses_locks: bool,
-    pub is_audited: bool,
     /// An attribute timeout has moved its other bound, which earlier releases refuse.
     has_moved_bound: bool,
     /// The options that contradict each other, and what else is probably not meant.
@@ -219,7 +214,7 @@ impl ExportSettings {
     pub fn open_rule_warning(&self) -> Option<String> {
         let is_open = self.options.clients.is_empty()
             && self.options.certificates.is_empty()
-            && self.rules().iter().any(|(rule, _)| rule.security.accepts_sys());
+            && self.rules().iter().any(|rule| rule.security.accepts_sys());
         (is_open && self.rule.as_ref().is_some_and(|rule| !rule.follows_clients))
             .then(|| format!("the discovery rule for {} serves every export that it finds to every client", self.url))
     }
@@ -247,26 +242,23 @@ impl ExportSettings {
     }
 
     /// The options of each client network. The first that includes a client applies to it.
-    pub fn rules(&self) -> Vec<(ExportOptions, Guards)> {
+    pub fn rules(&self) -> Vec<ExportOptions> {
         if self.clients.is_uniform() {
-            return vec![(self.options.clone(), self.guards(self.clients.is_any_secure()))];
+            vec![self.options.clone()]
+        } else {
+            self.clients.each_onto(&self.options).collect()
         }
-        self.clients.each_onto(&self.options).map(|(options, is_secure)| (options, self.guards(is_secure))).collect()
     }
 
     /// Whether some client may state user IDs from a port that its ordinary users can bind.
     pub fn accepts_any_port(&self) -> bool {
-        self.rules().iter().any(|(options, guards)| options.security.accepts_sys() && !guards.is_secure)
+        self.rules().iter().any(|rule| rule.security.accepts_sys() && !rule.is_secure)
     }
 
-    fn guards(&self, is_secure: bool) -> Guards {
-        Guards { is_secure, refuses_locks: self.refuses_locks, is_audited: self.is_audited }
-    }
-
-    /// Adds the guards and the client rules to an export that has `self.options`.
+    /// Adds the client rules to an export that has `self.options`.
     pub fn protect(&self, export: Export) -> Export {
         let rules = if self.clients.is_uniform() { Vec::new() } else { self.rules() };
-        export.with_guards(self.guards(self.clients.is_any_secure()), rules)
+        export.with_client_rules(rules)
     }
 
     /// What is valid, but probably not meant, and does not keep `forebay config check` from succeeding.
@@ -281,8 +273,7 @@ impl ExportSettings {
         given: Vec<String>,
         notation: Notation,
     ) -> Self {
-        let (clients, (refuses_locks, is_audited, has_moved_bound, rule, remote)) =
-            (notation.rules(), Default::default());
+        let (clients, (has_moved_bound, rule, remote)) = (notation.rules(), Default::default());
         let (Notation { others, contradictions, doubts, .. }, options) =
             (notation, clients.onto(ExportOptions::default()));
         let (name, url) = (name.to_owned(), url.to_owned());
@@ -294,8 +285,6 @@ impl ExportSettings {
             options,
             clients,
             others,
-            refuses_locks,
-            is_audited,
             has_moved_bound,
             contradictions,
             doubts,
@@ -329,7 +318,7 @@ impl ExportSettings {
 }
 
 impl SourceConfig {
-    /// Unstable. Whether two URLs are spellings of one source.
+    /// Whether two URLs are spellings of one source.
     pub fn is_same(one: &str, other: &str) -> bool {
         let normalized = |url| {
             Self::parse(url).ok().map(|source| match source {
@@ -341,7 +330,6 @@ impl SourceConfig {
         one == other || normalized(one).is_some_and(|one| Some(one) == normalized(other))
     }
 
-    /// Unstable.
     pub fn parse(url: &str) -> Result<Self, String> {
         let expected = "expected file:///path, nfs://host[:port]/path (NFSv4.1 or 4.2) or nfs3://host[:port]/path";
         let (scheme, rest) = url.split_once("://").ok_or_else(|| expected.to_owned())?;
@@ -355,7 +343,7 @@ impl SourceConfig {
 }
 
 impl Server {
-    /// Unstable. The same server and path in one spelling. The path has no trailing slash, and so is empty for the root.
+    /// The same server and path in one spelling. The path has no trailing slash, and so is empty for the root.
     pub fn normalized(&self) -> Self {
         let path = self.path.split('/').filter(|name| !name.is_empty()).flat_map(|name| ["/", name]).collect();
         Self { host: self.host.to_ascii_lowercase(), port: self.port.filter(|port| *port != 2049), path }
@@ -416,9 +404,9 @@ impl ExportSettings {
             if is_network_option {
                 self.remote.apply(key, value).map_err(|what| format!("{key}={what}"))?;
             } else if key == "locks" {
-                self.refuses_locks = !is_first(key, value, ["on", "off"])?;
+                self.options.refuses_locks = !is_first(key, value, ["on", "off"])?;
             } else if key == "audit" {
-                self.is_audited = !is_first(key, value, ["off", "on"])?;
+                self.options.is_audited = !is_first(key, value, ["off", "on"])?;
             } else if !plain_option(&mut self.options, option)? {
                 return Err(unknown(option, is_network));
             }
@@ -647,6 +635,7 @@ mod tests {
             clients: vec!["10.0.0.0/8".parse().unwrap(), "fd00::1/128".parse().unwrap()],
             encrypted: true,
             certificates: vec!["*.farm.example".into()],
+            ..ExportOptions::default()
         };
         assert_eq!(local.options, options);
         let remote = "/f=nfs://[fd00::2]:2050/vol/a,acregmin=1,policy=scratch,quota=1TiB,budget=elastic,slots=16";

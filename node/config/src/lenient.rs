@@ -40,8 +40,3 @@ pub(super) fn list<'de, D: Deserializer<'de>, T: From<String>>(deserializer: D) 
         List::Many(all) => all.into_iter().map(T::from).collect(),
     })
 }
-
-/// The first element of a [`list`].
-pub(super) fn first<'de, D: Deserializer<'de>, T: From<String>>(deserializer: D) -> Result<Option<T>, D::Error> {
-    Ok(list(deserializer)?.into_iter().next())
-}

@@ -1,6 +1,4 @@
 //! The configuration of a node: its [`Options`] from flags and a TOML file, and the [`Settings`] to which they resolve.
-//!
-//! Unstable: the compatibility promise covers only what `forebay-node` re-exports.
 
 mod addresses;
 mod admin;
@@ -8,7 +6,6 @@ mod backup;
 pub mod check;
 mod client_rules;
 mod cluster;
-pub mod compat;
 mod derived_options;
 pub mod discovery;
 pub mod encryption;

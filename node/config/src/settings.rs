@@ -184,8 +184,7 @@ impl Settings {
         } else if self.exports.is_empty() {
             return Err("no exports configured; add one, for example --export /data=file:///srv/data".into());
         }
-        let needs_kerberos =
-            |export: &&ExportSettings| export.rules().iter().any(|(rule, _)| !rule.security.accepts_sys());
+        let needs_kerberos = |export: &&ExportSettings| export.rules().iter().any(|rule| !rule.security.accepts_sys());
         if let (None, Some(ExportSettings { name, .. })) = (&self.keytab, self.exports.iter().find(needs_kerberos)) {
             return Err(format!("export {name} requires Kerberos, but this node has no keytab: use --keytab FILE"));
         }

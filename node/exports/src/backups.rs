@@ -4,7 +4,7 @@ use std::{io, sync::Arc};
 
 use async_trait::async_trait;
 use forebay_config::{ExportSettings, Settings, SourceConfig};
-use forebay_meta::{backup::Seed, internal::BackupPlace};
+use forebay_meta::{backup::Seed, state::BackupPlace};
 use forebay_recovery::{Environment, Place, backup::HIDDEN};
 use forebay_vfs::remote::RemoteSource;
 use parking_lot::Mutex;

@@ -4,12 +4,9 @@
 //! One task makes all changes. An export becomes visible after its source is started. A removed export first leaves the
 //! namespace, then its clients' state is released, and then its source is closed. An export that cannot be served here
 //! does not affect the others.
-//!
-//! Unstable: the compatibility promise covers only what `forebay-node` re-exports.
 
 pub mod backups;
 mod client_lists;
-pub mod compat;
 mod discovery;
 pub mod edits;
 pub mod probe;
@@ -144,7 +141,7 @@ pub struct Exports {
     network: Arc<RemoteSources>,
     /// The applied exports by name. Only `refresh` changes them.
     active: Mutex<BTreeMap<String, ActiveExport>>,
-    /// Unstable. Serialises this node's export changes, each of which is a read-modify-write.
+    /// Serialises this node's export changes, each of which is a read-modify-write.
     pub change_lock: tokio::sync::Mutex<()>,
 }
 
@@ -163,7 +160,7 @@ impl Exports {
         exports
     }
 
-    /// Unstable. As [`Exports::start`], for a standalone server that already serves its configured exports.
+    /// As [`Exports::start`], for a standalone server that already serves its configured exports.
     pub fn standalone(configured: &[ExportSettings], server: Arc<Server>, network: Arc<RemoteSources>) -> Arc<Self> {
         let rows = rows_of(configured);
         let exports = Self::new(server, network, None, rows.clone());
@@ -217,7 +214,7 @@ impl Exports {
         tokio::join!(apply, discovery::run(self.clone()), referrals::revalidate(&self));
     }
 
-    /// Unstable. The current rows: those of the export table, and on a standalone node the configured ones.
+    /// The current rows: those of the export table, and on a standalone node the configured ones.
     pub fn rows(&self) -> Rows {
         let configured = self.configured.lock().clone();
         self.metadata.read(|state| {
@@ -248,7 +245,6 @@ impl Exports {
         active.get(name)?.outcome.as_ref().err().map(|failed| failed.reason.clone())
     }
 
-    /// Unstable.
     /// The keys of the exports that are not served here and of the rules whose last scan has failed, with the reasons.
     pub fn failures(&self) -> Vec<(String, String)> {
         let failed = |(name, active): (&String, &ActiveExport)| {
@@ -259,7 +255,7 @@ impl Exports {
         all
     }
 
-    /// Unstable. Compares the configured exports of a cluster node with the cluster's from now on.
+    /// Compares the configured exports of a cluster node with the cluster's from now on.
     pub fn follow_edits(
         self: Arc<Self>,
         data_dir: PathBuf,
@@ -292,12 +288,12 @@ impl Exports {
         self.edits.lock().iter_mut().for_each(|edits| edits.review(&self.applied_rows()));
     }
 
-    /// Unstable. The edits of a cluster node's configured exports that the cluster does not have.
+    /// The edits of a cluster node's configured exports that the cluster does not have.
     pub fn unapplied_edits(&self) -> Vec<UnappliedEdit> {
         self.edits.lock().iter().flat_map(|edits| edits.unapplied.clone()).collect()
     }
 
-    /// Unstable. Replaces the configured exports. A standalone node serves them, and a cluster node reports the edits.
+    /// Replaces the configured exports. A standalone node serves them, and a cluster node reports the edits.
     pub fn set_configured(&self, configured: &[ExportSettings]) {
         if self.control.is_some() {
             self.edits.lock().iter_mut().for_each(|edits| edits.configured = rows_of(configured));
@@ -308,7 +304,6 @@ impl Exports {
         *self.configured.lock() = Arc::new(rows_of(&configured));
     }
 
-    /// Unstable.
     /// Gives an export the spelling of its source that is in use, or was before. Another would make it another export.
     pub fn keep_spelling(&self, export: &mut ExportSettings) {
         let rows = self.applied_rows();
@@ -326,12 +321,12 @@ impl Exports {
         }
     }
 
-    /// Unstable. Whether the rule with this key has discovered any export.
+    /// Whether the rule with this key has discovered any export.
     pub fn has_discovered(&self, rule: &str) -> bool {
         self.applied_rows().values().any(|record| table::origin(record) == Some(rule))
     }
 
-    /// Unstable. The warnings for the discovery rules that admit every client.
+    /// The warnings for the discovery rules that admit every client.
     pub fn open_rules(&self) -> Vec<String> {
         let rows = self.applied_rows();
         let rules = rows.iter().filter(|(key, _)| table::is_rule(key));

@@ -28,7 +28,6 @@ const DOMAINS_MAX: usize = 16;
 
 /// The database in which a name is looked up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Table {
     Users,
     Groups,

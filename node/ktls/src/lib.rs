@@ -2,7 +2,6 @@
 //!
 //! This crate passes the session keys to the kernel and interprets control records. It does not support key updates.
 
-mod compat;
 mod stream;
 
 use std::{
@@ -18,9 +17,6 @@ use rustls::{CipherSuite, ConnectionTrafficSecrets, ExtractedSecrets, SupportedC
 use tokio::{io::Interest, net::TcpStream};
 
 pub use self::stream::Stream;
-
-#[doc(hidden)]
-pub use crate::compat::root::*;
 
 /// A connection must be closed once it has sent and received more records than this. One AES-GCM key is safe for 2^24.5
 /// records (RFC 8446 §5.5).

@@ -25,7 +25,6 @@ pub fn claim_shard() {
 
 /// The calling thread's shard of some counters, which nothing else may write.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Adder<'a, T> {
     shard: &'a T,
     is_exclusive: bool,

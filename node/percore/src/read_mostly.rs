@@ -16,13 +16,10 @@ const HELD: &str = "only a writer takes the references, and it returns them";
 type Shard<T> = Option<Arc<T>>;
 
 /// A value that many threads read and few write. As with any fair lock, a reader must not lock it again.
-#[non_exhaustive]
 pub struct ReadMostly<T>(Box<[Padded<RwLock<Shard<T>>>]>);
 
-#[non_exhaustive]
 pub struct ReadGuard<'a, T>(RwLockReadGuard<'a, Shard<T>>);
 
-#[non_exhaustive]
 pub struct WriteGuard<'a, T> {
     value: Arc<T>,
     shards: Vec<RwLockWriteGuard<'a, Shard<T>>>,

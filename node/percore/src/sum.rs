@@ -12,7 +12,6 @@ const UNSHARDED_ADDITIONS: u32 = 16;
 
 /// A wrapping sum.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct Sum {
     first: AtomicU64,
     additions: AtomicU32,

@@ -11,8 +11,7 @@ pub trait Environment: std::fmt::Debug + Send + Sync {
     /// An uncached source for the root of the export with this URL, which the caller closes.
     async fn connect(&self, url: &str) -> io::Result<Arc<dyn RemoteSource>>;
 
-    /// Unstable. As [`Environment::connect`], with export options for a URL that the node's configuration does not have.
-    #[doc(hidden)]
+    /// As [`Environment::connect`], with export options for a URL that the node's configuration does not have.
     async fn connect_with(&self, url: &str, _options: &[String]) -> io::Result<Arc<dyn RemoteSource>> {
         self.connect(url).await
     }

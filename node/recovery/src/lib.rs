@@ -7,12 +7,10 @@
 
 mod automatic;
 pub mod backup;
-mod compat;
+mod candidates;
 mod environment;
 mod finish;
 mod guard;
-#[doc(hidden)]
-pub mod internal;
 mod operator;
 mod places;
 mod rebuild;
@@ -24,22 +22,33 @@ mod watch;
 use std::{
     collections::BTreeMap,
     path::PathBuf,
-    sync::{Arc, OnceLock, atomic::AtomicBool},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, Instant},
 };
 
 use forebay_cluster::{
-    internal::Inquiry,
-    join::{Joining, Search, Sighting},
-    options::Token,
+    join::{
+        Joining, Search, Sighting,
+        inquiry::{Inquiry, control_address},
+    },
+    options::{ClusterConfig, Token},
 };
-use forebay_meta::internal::BackupPlace;
-use futures_util::future::{BoxFuture, Shared};
+use forebay_meta::state::BackupPlace;
+use futures_util::{
+    FutureExt as _,
+    future::{BoxFuture, Shared},
+};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use self::backup::{RecoveryKey, data_dir::DataDir, facts::Facts, opener::Opener};
-pub use self::{environment::Environment, places::Place};
+pub use self::{
+    backup::destination::Destination, candidates::Candidate, environment::Environment, places::Place,
+    upkeep::write_backups,
+};
 
 /// A member that replays its log at a start reports a quorum for 3 s, so a report counts only if it is repeated after this.
 const CONFIRMATION_DELAY: Duration = Duration::from_secs(4);
@@ -47,12 +56,10 @@ const CONFIRMATION_DELAY: Duration = Duration::from_secs(4);
 /// The process must start again, for this reason.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-#[non_exhaustive]
 pub struct Restart(String);
 
 /// An operator's request to recover.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Request {
     is_confirmed: bool,
     reply: oneshot::Sender<Result<String, String>>,
@@ -85,7 +92,6 @@ type Objection = Result<Option<String>, String>;
 
 /// A cluster node's part in recovery.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Recovery {
     /// For [`forebay_cluster::membership::Cluster::start_observed`].
     pub joining: Joining,
@@ -183,5 +189,22 @@ impl Recovery {
     /// Closes the connections to the sources, of which a proxy may carry only one.
     pub async fn disconnect(&self) {
         self.opener.close().await;
+    }
+
+    /// Lets a node ask whether its cluster runs. It must precede [`Recovery::settle`].
+    pub fn set_contacts(&self, config: &ClusterConfig, inquiry: Inquiry) {
+        let (token, config) = (config.token.clone(), config.clone());
+        let control = async move { control_address(&config).await }.boxed().shared();
+        self.contacts.get_or_init(|| Contacts { inquiry, token, control });
+    }
+
+    /// Whether the node's configuration has none of the places that the cluster's backups go to.
+    pub fn is_astray(&self) -> bool {
+        self.is_astray.load(Ordering::Relaxed)
+    }
+
+    /// Why this node, as the leader, cannot read the claims or move them.
+    pub fn claims_error(&self) -> Option<String> {
+        self.claims_error.lock().clone()
     }
 }

@@ -5,10 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use forebay_cluster::join::{Search, Sighting};
-use forebay_meta::{
-    internal::{RecoveryRecord, recovery_record},
-    state::NodeId,
-};
+use forebay_meta::state::{NodeId, RecoveryRecord};
 
 use super::{Recovery, Request, Restart, places::Claims, survey::places_of, upkeep::commit};
 use crate::backup::{data_dir, facts::Facts, generations::Basis};
@@ -119,7 +116,7 @@ impl Recovery {
         let message = claims.as_ref().map_or("the cluster now has no place for claims".to_owned(), |place| {
             format!("claims are now made at {}", place.address)
         });
-        let record = RecoveryRecord { claims, ..search.metadata.read(|state| recovery_record(state).clone()) };
+        let record = RecoveryRecord { claims, ..search.metadata.read(|state| state.exports.recovery.clone()) };
         ensure!(commit(search, record).await, "the cluster has changed meanwhile; repeat the command");
         Ok(message)
     }

@@ -2,7 +2,7 @@
 
 use std::{io, path::PathBuf};
 
-use forebay_meta::internal::BackupPlace;
+use forebay_meta::state::BackupPlace;
 
 use crate::backup::{
     data_dir::Target,
@@ -19,7 +19,6 @@ pub(super) const FORWARDS_MAX: usize = 16;
 
 /// Where a cluster's backups may be.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Place {
     /// A URL or a path. Claims record it.
     pub name: String,

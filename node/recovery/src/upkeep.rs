@@ -4,7 +4,7 @@
 //! Invariant: the claims move only behind a forwarding record, which is itself a claim at the old place.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io,
     sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
@@ -13,24 +13,25 @@ use std::{
 use forebay_cluster::join::{JOIN_TOKEN, Search};
 use forebay_meta::{
     Command, Reply, State,
-    internal::{BackupPlace, RecoveryRecord},
-    state::NodeState,
+    state::{BackupPlace, NodeState, RecoveryRecord},
 };
 use parking_lot::Mutex;
 
 use super::{
-    Recovery,
-    internal::Candidate,
+    Candidate, Recovery,
     places::{Claims, EXPORTS_MAX},
 };
-use crate::backup::{
-    destination,
-    facts::{Facts, token_digest},
-    folder::found,
-    format::Header,
-    generations::{Basis, Claimant, Note},
-    opener::Opener,
-    scheduler::{BackupScheduler, Outcome},
+use crate::{
+    Environment,
+    backup::{
+        destination,
+        facts::{Facts, token_digest},
+        folder::found,
+        format::Header,
+        generations::{Basis, Claimant, Note},
+        opener::Opener,
+        scheduler::{BackupScheduler, Outcome},
+    },
 };
 
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -306,6 +307,20 @@ impl Recovery {
 /// Returns `false` if the record has changed since it was read, or there is no quorum.
 pub(super) async fn commit(search: &Search, record: RecoveryRecord) -> bool {
     matches!(search.metadata.propose(Command::SetRecovery(Box::new(record))).await, Ok(Reply::Done))
+}
+
+/// Writes backups, and never returns. A cluster chooses among the candidates, and a standalone node uses all.
+pub async fn write_backups(
+    scheduler: Arc<BackupScheduler>,
+    recovery: Option<Arc<Recovery>>,
+    environment: Arc<dyn Environment>,
+    candidates: impl Fn() -> Vec<Candidate>,
+) {
+    let opener = Arc::new(Opener::new(environment, BTreeMap::new()));
+    match recovery {
+        Some(recovery) => recovery.keep_backups(&scheduler, (candidates, &opener)).await,
+        None => scheduler.run_with(|| Candidate::sinks(candidates(), &opener)).await,
+    }
 }
 
 #[cfg(test)]

@@ -29,7 +29,6 @@ const OPERATIONS_MIN: f64 = 0.05;
 
 /// One user, file or directory.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Ranked {
     /// Equal on all nodes.
     pub id: String,
@@ -43,7 +42,6 @@ pub struct Ranked {
 /// The busiest first.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Rankings {
     pub users: Vec<Ranked>,
     pub files: Vec<Ranked>,

@@ -16,9 +16,6 @@ use rustls::{
 };
 use webpki::EndEntityCert;
 
-#[doc(hidden)]
-pub use crate::compat::encryption::*;
-
 /// Maximum number of names taken from a client certificate.
 const NAMES_MAX: usize = 64;
 /// How many mismatched server names are recorded, and for how long.

@@ -21,7 +21,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The latest endpoint of each address of this node's pool.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct Endpoints(Mutex<HashMap<IpAddr, Arc<Endpoint>>>);
 
 impl Endpoints {
@@ -41,7 +40,6 @@ impl Endpoints {
 }
 
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct Endpoint {
     /// Connections read no more calls.
     pub(crate) paused: CancellationToken,

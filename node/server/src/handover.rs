@@ -8,6 +8,7 @@ use forebay_meta::{
 };
 use forebay_proto::nfs4::Status;
 use futures_util::{StreamExt as _, stream};
+use serde::{Deserialize, Serialize};
 
 use crate::{
     cluster_state::locks::has_host_lock,
@@ -50,7 +51,7 @@ impl Server {
     }
 
     /// Reviews the holds for as long as the server runs.
-    pub(crate) async fn watch_holds(self: &Arc<Self>) {
+    pub async fn watch_holds(self: &Arc<Self>) {
         loop {
             tokio::time::sleep(INTERVAL).await;
             self.review_holds().await;
@@ -58,7 +59,7 @@ impl Server {
     }
 
     /// Passes all holds to other nodes at the end of a drain. Returns `false` if one of those keeps refusing.
-    pub(crate) async fn hand_over_holds(self: &Arc<Self>) -> bool {
+    pub async fn hand_over_holds(self: &Arc<Self>) -> bool {
         for _ in 0..ATTEMPTS {
             if self.review_holds().await {
                 return true;
@@ -162,6 +163,10 @@ impl Server {
         let results: Vec<_> = stream::iter(accepting).buffer_unordered(CONCURRENCY).collect().await;
         !results.contains(&false) && !self.is_draining()
     }
+
+    pub async fn recall_write_delegations(self: &Arc<Self>) {
+        crate::ops::recalls::recall_writes(self).await;
+    }
 }
 
 fn is_serving(state: &State, node: NodeId) -> bool {
@@ -172,4 +177,21 @@ fn is_serving(state: &State, node: NodeId) -> bool {
 fn successor(state: &State, me: NodeId, file: StateKey) -> Option<NodeId> {
     let others = || state.nodes.iter().map(|(id, _)| id).filter(|id| *id != me && is_serving(state, *id));
     others().nth((file.0 as usize).checked_rem(others().count())?)
+}
+
+/// The files that a standalone node holds for NFSv3 locks, which no client reclaims after a restart.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct HeldFiles(Vec<HeldFile>);
+
+impl HeldFiles {
+    /// `None` if no client may have a file open or locked.
+    pub fn of(server: &Server) -> Option<Self> {
+        let is_in_use = server.files.counts().0 > 0 || server.files.has_delegations() || !server.holds.is_empty();
+        is_in_use.then(|| Self(server.held_files()))
+    }
+
+    /// Holds and pins the files again. Returns `false` if a source is unavailable.
+    pub async fn restore(&self, server: &Arc<Server>) -> bool {
+        server.accept_holds(self.0.clone()).await
+    }
 }

@@ -5,18 +5,15 @@
 
 pub mod activity;
 pub mod balance;
-mod calls;
+pub mod calls;
 mod cluster_node;
 pub mod cluster_state;
-mod compat;
 mod connection_load;
 pub mod encryption;
 pub mod endpoints;
 pub mod files;
 pub mod front;
 mod handover;
-#[doc(hidden)]
-pub mod internal;
 pub mod kerberos;
 mod memory;
 pub mod metrics;
@@ -29,7 +26,4 @@ mod state_handler;
 pub mod traffic;
 pub mod users;
 
-pub use forebay_ktls as kernel_tls;
-
-#[doc(hidden)]
-pub use crate::compat::root::*;
+pub use handover::HeldFiles;

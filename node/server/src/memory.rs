@@ -8,7 +8,7 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering},
 };
 
-use forebay_pages::internal::{Account, Charge};
+use forebay_pages::{Account, Charge};
 use forebay_proto::limits::IO_MAX;
 use futures_util::future::BoxFuture;
 use metrics::{Counter, counter};

@@ -154,7 +154,7 @@ pub struct Server {
     /// The traffic of each client address.
     pub traffic: crate::traffic::Traffic,
     pub activity: crate::activity::Activity,
-    pub(crate) calls: crate::calls::Calls,
+    pub calls: crate::calls::Calls,
     /// The connections to floating addresses.
     pub endpoints: crate::endpoints::Endpoints,
     /// The node is draining, so new clients are relayed to other nodes.
@@ -408,5 +408,9 @@ impl Server {
         for export in self.namespace.tree().exports() {
             export.volume.sweep();
         }
+    }
+
+    pub fn declare_no_balancer(&self) {
+        self.nlm.has_no_balancer.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 }

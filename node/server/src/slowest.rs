@@ -17,9 +17,6 @@ use forebay_proto::nfs4::Status;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-#[doc(hidden)]
-pub use crate::compat::slowest::*;
-
 /// The period that is reported.
 pub const WINDOW_MS: u64 = 600_000;
 /// The number of operations kept per minute, and reported in total.

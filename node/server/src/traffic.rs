@@ -38,7 +38,6 @@ const PROTOCOLS: [&str; 3] = ["3", "4.1", "4.2"];
 /// Amounts, or amounts per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Usage<T> {
     pub operations: T,
     pub read_bytes: T,
@@ -69,7 +68,6 @@ impl Usage<u64> {
 
 /// The most that one client address may use of a node per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Limits {
     pub operations: Option<NonZeroU64>,
     /// Bytes read and written.
@@ -88,7 +86,6 @@ impl Limits {
 
 /// The traffic of one client address.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct TrafficReport {
     pub address: IpAddr,
     /// The machine name in its credentials. May be empty.

@@ -17,9 +17,6 @@ use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 use tokio::sync::Notify;
 
-#[doc(hidden)]
-pub use crate::compat::users::*;
-
 mod system;
 
 /// How long a result is used before it is refreshed in the background.

@@ -114,7 +114,6 @@ pub struct Budget {
 
 /// A node's part of a cluster-wide budget.
 #[derive(Clone, Copy, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct BudgetShare {
     /// Its fraction of the rate.
     pub fraction: f64,

@@ -106,7 +106,7 @@ pub(crate) struct ConnectionState {
     error: Mutex<Option<String>>,
     pub(crate) resolver: Arc<crate::resolve::Resolver>,
     /// The head of the latest NFSv4 session.
-    pub(crate) head: Mutex<Option<crate::resolve::internal::Head>>,
+    pub(crate) head: Mutex<Option<crate::resolve::Head>>,
     /// That session takes no mutations yet.
     pub(crate) is_settling: AtomicBool,
 }
@@ -123,6 +123,11 @@ impl SourceCounters {
     /// The connection that these counters show.
     pub(crate) fn connection_state(&self) -> Arc<ConnectionState> {
         self.connection.read().clone()
+    }
+
+    /// Whether the NFSv4 session behind these counters takes no mutations yet, since one at another head may still do so.
+    pub fn is_settling(&self) -> bool {
+        self.connection_state().is_settling.load(Ordering::Relaxed)
     }
 }
 

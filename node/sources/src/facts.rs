@@ -3,7 +3,6 @@ use std::time::Duration;
 
 /// Properties of a server and of the file system at a source's path. `None`: the server does not say.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ServerFacts {
     /// Maximum bytes per READ.
     pub read_max: u32,

@@ -5,11 +5,8 @@
 
 mod adapter;
 pub mod budget;
-mod compat;
 pub mod counters;
 pub mod facts;
-#[doc(hidden)]
-pub mod internal;
 pub mod local;
 pub mod metered;
 pub mod nfs3;
@@ -17,3 +14,7 @@ pub mod nfs4;
 mod read_only_call;
 mod resolve;
 mod rpc;
+mod simulated_flow;
+
+pub use resolve::{Head, HeadLog, Member};
+pub use simulated_flow::SimulatedFlow;

@@ -36,8 +36,6 @@ use super::{
     budget::{Budget, BudgetMode, BudgetShare, Charge, Metered, Outlook, Verdict},
     read_only_call::{CallKey, ReadOnlyCall},
 };
-#[doc(hidden)]
-pub use crate::compat::metered::*;
 
 type Result<T> = std::result::Result<T, SourceError>;
 
@@ -263,7 +261,7 @@ impl MeteredSource {
         }
     }
 
-    /// Unstable. The time since the last call began. `None`: there has been none.
+    /// The time since the last call began. `None`: there has been none.
     pub fn idle_for(&self) -> Option<Duration> {
         self.called.lock().map(|began| began.elapsed())
     }
@@ -679,4 +677,9 @@ impl RemoteSource for MeteredSource {
         let retired = std::mem::take(&mut *self.retired.lock());
         futures_util::future::join_all(connection.iter().chain(&retired).map(|connection| connection.close())).await;
     }
+}
+
+/// Runs work for which no client waits. Its calls leave a source idle, so that they begin no quarantine.
+pub fn unattended<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    UNATTENDED.scope((), work)
 }

@@ -2,15 +2,14 @@
 //!
 //! A host name is resolved for each connection, because a source's address may change.
 
-pub(crate) mod internal;
-
 use std::{
-    io,
+    fmt, io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    sync::OnceLock,
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
+use async_trait::async_trait;
 use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
@@ -142,6 +141,33 @@ fn reserved_socket(address: SocketAddr) -> Option<TcpSocket> {
         "all reserved ports are in use; connecting from an ordinary port, which the source may refuse"
     );
     None
+}
+
+/// An address of a file server at which a node has had an NFSv4 session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Head {
+    pub address: SocketAddr,
+    /// A digest of the server owner and scope, which the addresses of one head share.
+    pub server: u64,
+    /// How long the head keeps the session of a silent client.
+    pub lease: Duration,
+}
+
+/// The durable record of the head at which one client owner sends mutations.
+#[async_trait]
+pub trait HeadLog: fmt::Debug + Send + Sync {
+    fn head(&self) -> Option<Head>;
+
+    /// Returns when the record is durable.
+    async fn set_head(&self, head: Head);
+}
+
+/// A node's place in a fleet that spreads over the heads of its file servers.
+#[derive(Clone, Debug)]
+pub struct Member {
+    /// Consecutive positions choose consecutive addresses.
+    pub position: u64,
+    pub log: Arc<dyn HeadLog>,
 }
 
 #[cfg(test)]

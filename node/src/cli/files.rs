@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use clap::CommandFactory as _;
 use clap_complete::Shell;
 
-use super::internal::Program;
+use super::Command;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -33,7 +33,7 @@ pub struct ManPages {
 pub fn completions(arguments: &Completions) -> anyhow::Result<()> {
     // Generate into a buffer, because `clap_complete` panics if standard output is a closed pipe.
     let mut script = Vec::new();
-    clap_complete::generate(arguments.shell, &mut Program::command(), "forebay", &mut script);
+    clap_complete::generate(arguments.shell, &mut Command::command(), "forebay", &mut script);
     forebay_commands::output::write(std::io::stdout(), format_args!("{}", String::from_utf8_lossy(&script)));
     Ok(())
 }
@@ -42,6 +42,6 @@ pub fn completions(arguments: &Completions) -> anyhow::Result<()> {
 pub fn man_pages(arguments: &ManPages) -> anyhow::Result<()> {
     let to = &arguments.directory;
     std::fs::create_dir_all(to)
-        .and_then(|()| clap_mangen::generate_to(Program::command(), to))
+        .and_then(|()| clap_mangen::generate_to(Command::command(), to))
         .with_context(|| format!("cannot write man pages to {}", to.display()))
 }

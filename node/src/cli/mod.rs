@@ -2,18 +2,16 @@
 
 mod config;
 mod files;
-#[doc(hidden)]
-pub mod internal;
 mod reload;
 mod serve;
 
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 use forebay_admin::VERSION;
 use forebay_commands::{
     addresses, backup, check, clients, demo, describe, doctor, drain, evict, export, jobs, nodes, output, pin, probe,
-    recover, refresh, status, token, top, upgrade, warm,
+    recover, refresh, status, token, top, trace, upgrade, warm,
 };
 use forebay_telemetry::text::escape;
 
@@ -82,10 +80,38 @@ pub enum Command {
     Refresh(refresh::Arguments),
     /// Continue a cluster that has lost its quorum for good.
     Recover(recover::Arguments),
+    /// Show clients' calls, or why a job is slow.
+    Trace(Box<trace::Arguments>),
+}
+
+/// The commands by task, for `--help`.
+const TASKS: [(&str, &[&str]); 7] = [
+    ("Set up", &["demo", "probe", "config", "serve", "export"]),
+    ("Observe", &["status", "top", "doctor", "trace", "clients", "locks"]),
+    ("Manage the cache", &["warm", "check", "pin", "unpin", "refresh", "evict", "jobs"]),
+    ("Manage the cluster", &["node", "drain", "addresses", "token", "upgrade"]),
+    ("Back up and recover", &["backup", "restore", "recover"]),
+    ("Install", &["completions", "man-pages"]),
+    ("Get help", &["help"]),
+];
+
+/// Parses the process's arguments.
+pub fn parse() -> Command {
+    let mut command = Command::command();
+    command.build();
+    let line = |name: &&str| {
+        let about = command.find_subcommand(name).and_then(clap::Command::get_about);
+        format!("  {name:<12} {}\n", about.map(ToString::to_string).unwrap_or_default())
+    };
+    let groups =
+        TASKS.map(|(task, names)| format!("{task}:\n{}", names.iter().map(line).collect::<String>())).join("\n");
+    let template =
+        format!("{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{groups}\nOptions:\n{{options}}{{after-help}}");
+    Command::from_arg_matches(&command.help_template(template).get_matches()).unwrap_or_else(|error| error.exit())
 }
 
 /// Runs a command.
-pub fn main(command: Command) -> ExitCode {
+pub fn run(command: Command) -> ExitCode {
     exit_code(match command {
         Command::Serve(arguments) => serve::run(&arguments),
         Command::Status(arguments) => status::run(&arguments),
@@ -111,6 +137,7 @@ pub fn main(command: Command) -> ExitCode {
         Command::Backup(arguments) => backup::backup(&arguments),
         Command::Restore(arguments) => backup::restore(&arguments),
         Command::Recover(arguments) => recover::run(&arguments),
+        Command::Trace(arguments) => trace::run(&arguments),
         Command::Demo(arguments) => demo::run(&arguments),
         Command::Completions(arguments) => files::completions(&arguments),
         Command::ManPages(arguments) => files::man_pages(&arguments),
@@ -127,5 +154,21 @@ fn exit_code(result: anyhow::Result<()>) -> ExitCode {
                 .for_each(|line| output::write(std::io::stderr(), format_args!("{}\n", escape(line))));
             ExitCode::FAILURE
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_command_belongs_to_one_task() {
+        let mut command = Command::command();
+        command.build();
+        let mut names: Vec<_> = command.get_subcommands().map(clap::Command::get_name).collect();
+        let mut listed = TASKS.map(|(_, names)| names).concat();
+        names.sort_unstable();
+        listed.sort_unstable();
+        assert_eq!(names, listed);
     }
 }

@@ -7,7 +7,6 @@ pub(crate) const HOT_USES: u8 = 3;
 
 /// A chunk in an NVMe store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct StoredChunk {
     pub key: ChunkKey,
     pub length: u32,
@@ -28,7 +27,6 @@ pub struct StoredChunk {
 
 /// Why another node should store a chunk. One that is taken over keeps its `idle` time, in epochs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Claim {
     /// It takes over a chunk that a full store would soon evict.
     ReadOnce { idle: u16 },

@@ -2,9 +2,6 @@
 //!
 //! A key always identifies the same content, unless [`super::Cache::replace_in_ram`] replaces it.
 
-#[doc(hidden)]
-pub use crate::compat::key::*;
-
 /// Maximum chunk length in bytes. Callers use 1 MiB; the index has 24 bits for a length.
 pub const CHUNK_MAX: usize = 8 << 20;
 
@@ -32,7 +29,6 @@ impl ChunkKey {
 
 /// Why a chunk was fetched, which decides what it may evict.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub enum Fill {
     /// For an operator. The chunk is always written, and counts as reused.
     Warm,

@@ -24,14 +24,13 @@ use forebay_telemetry::metrics::Count;
 use parking_lot::Mutex;
 
 mod claim;
-mod compat;
 mod epochs;
 mod exchange;
+mod fetch_memory;
 mod inherited;
-#[doc(hidden)]
-pub mod internal;
 pub mod key;
 pub mod metrics;
+pub mod parts;
 pub mod ram;
 pub mod store;
 mod stores;
@@ -41,6 +40,7 @@ mod unread;
 mod weight;
 
 pub use claim::{Claim, StoredChunk};
+pub use fetch_memory::FetchMemory;
 use inherited::{Inherited, MARKER_INDEX};
 pub use key::{CHUNK_MAX, ChunkKey, Fill, Placement, Present, Removed, ResidentChunk, Tier};
 use metrics::CacheMetrics;
@@ -53,15 +53,12 @@ use store::{
     writer::Opener,
 };
 pub use store::{
-    PinLimit, Unavailable,
+    PinLimit, SMALL_CHUNK_MAX, Unavailable,
     forecast::{FORECAST_SIZES, Forecast},
     index::ExportUsage,
-    open::{OpenError, StoreOptions},
+    open::{OpenError, StoreOptions, room_in},
 };
 use stores::{Common, Stores};
-
-#[doc(hidden)]
-pub use crate::compat::root::*;
 
 /// Maximum concurrent device reads. Further reads wait, since a deeper queue would not be faster.
 pub const CONCURRENT_READS_MAX: usize = 64;
@@ -143,7 +140,7 @@ pub struct Cache {
     /// The part of those that bypassed the cache.
     bypassed: Count,
     clock: fn() -> u64,
-    fetch_memory: std::sync::OnceLock<internal::FetchMemory>,
+    fetch_memory: std::sync::OnceLock<FetchMemory>,
 }
 
 fn wall_clock() -> u64 {
@@ -653,5 +650,45 @@ impl Cache {
         for (store, writer) in self.stores.stop() {
             store.unless_stalled(async { tokio::task::spawn_blocking(move || writer.join()).await }).await;
         }
+    }
+
+    /// Opens a cache with one store that uses no thread, for a device that never blocks. The future is the store's writer,
+    /// which the caller must run. It ends after [`Cache::close`].
+    ///
+    /// # Errors
+    /// The store cannot be opened.
+    pub fn open_inline(
+        options: &CacheOptions,
+        opener: Opener,
+    ) -> Result<(Arc<Self>, impl Future<Output = ()> + use<>), OpenError> {
+        let mut writer = None;
+        let (cache, mut errors) =
+            Self::build(options, 1, (wall_clock, RETRY), |common| match Stores::open_inline(opener, common) {
+                Ok((stores, future)) => {
+                    writer = Some(future);
+                    (stores, Vec::new())
+                }
+                Err(error) => (Stores::default(), vec![error]),
+            });
+        writer.map(|writer| (cache, writer)).ok_or_else(|| errors.remove(0))
+    }
+
+    /// The data that each tier has for a key. That does not count as a use of it.
+    pub async fn copies(&self, key: &ChunkKey) -> Vec<(Tier, Bytes)> {
+        let key = self.inherited.key(key);
+        let mut copies = Vec::from_iter(self.ram.peek(&key).map(|bytes| (Tier::Ram, bytes)));
+        for store in self.stores.running() {
+            copies.extend(store.get_unnoticed(key).await.map(|bytes| (Tier::Nvme, bytes)));
+        }
+        copies
+    }
+
+    pub fn is_pinned(&self, file: u128) -> bool {
+        self.stores.running().any(|store| store.is_pinned(file))
+    }
+
+    /// A number for each store of a cache, which stays with its device until it is formatted again.
+    pub fn store_ids(&self) -> Vec<u64> {
+        self.stores.ids()
     }
 }

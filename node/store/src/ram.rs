@@ -23,8 +23,6 @@ use super::{
 };
 
 pub use super::weight::weight_of;
-#[doc(hidden)]
-pub use crate::compat::ram::*;
 
 /// Minimum shard size. A shard must hold many 1 MiB chunks, or eviction would be close to random.
 const SHARD_MIN: u64 = 256 << 20;

@@ -2,11 +2,9 @@
 //!
 //! The metrics themselves are defined next to the code that they measure.
 
-mod compat;
-#[doc(hidden)]
-pub mod internal;
 pub mod metrics;
 pub mod panics;
+pub mod path_text;
 pub mod recorder;
 pub mod text;
 pub mod trace;

@@ -12,9 +12,6 @@ use std::{
 use forebay_percore::{Adder, Sum, shards};
 use metrics::{Counter, Gauge};
 
-#[doc(hidden)]
-pub use crate::compat::metrics::*;
-
 /// Upper bounds of the buckets in microseconds, mostly in a 1-2-5 series.
 const BOUNDS_US: [u64; 18] = [
     5, 10, 20, 50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000, 20_000, 50_000, 100_000, 200_000, 500_000, 1_000_000,

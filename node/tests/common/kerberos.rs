@@ -11,8 +11,8 @@ use std::{
 };
 
 use bytes::Bytes;
+use forebay_client::Connection;
 use forebay_gss::{Context, Initiator};
-use forebay_node::client::Connection;
 use forebay_proto::{
     nfs4::{PROC_NULL, PROGRAM, VERSION},
     rpc::{AuthFlavor, Credential, GssCredential, GssInitResult, GssProcedure, GssService, Reply, ReplyHeader, marker},

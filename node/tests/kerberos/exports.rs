@@ -1,6 +1,5 @@
 //! The security flavours that an export requires, and how the server reports them (RFC 8881 §2.6.3.1).
 
-use forebay_node::files::ExportOptions;
 use forebay_proto::{
     nfs4::{
         Attr, FileHandle, Op, OpReply, Stateid, Status,
@@ -9,6 +8,7 @@ use forebay_proto::{
     rpc::GssService,
     xdr::Opaque,
 };
+use forebay_server::files::ExportOptions;
 
 use crate::{
     common::{Lab, done, nfs3_client::Client, no_squash, ops::*, run, status},

@@ -5,10 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use fastrand::Rng;
 use forebay_chaos::lab::kdc::keytab;
-use forebay_node::{
-    client::{Connection, compound_record},
-    kerberos,
-};
+use forebay_client::{Connection, compound_record};
+use forebay_config::kerberos;
 use forebay_proto::{
     nfs4::{Op, PROC_NULL, PROGRAM, VERSION},
     rpc::{

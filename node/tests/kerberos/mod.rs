@@ -9,10 +9,8 @@ mod principals;
 use std::sync::Arc;
 
 use forebay_chaos::lab::kdc::keytab;
-use forebay_node::{
-    client::{CallError, Session, SessionOptions},
-    kerberos,
-};
+use forebay_client::{CallError, Session, SessionOptions};
+use forebay_config::kerberos;
 use forebay_proto::rpc::GssService;
 
 use crate::common::{Lab, Running, kerberos::GssClient};

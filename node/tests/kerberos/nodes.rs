@@ -3,7 +3,7 @@
 use std::{fs, os::unix::fs::PermissionsExt as _, sync::Arc, time::Duration};
 
 use forebay_chaos::lab::kdc::keytab;
-use forebay_node::client::{CallError, Connection, Session, SessionOptions};
+use forebay_client::{CallError, Connection, Session, SessionOptions};
 use forebay_proto::{
     nfs4::{Op, OpReply, Stateid, Status, ops::sequence::SequenceArgs},
     rpc::{AuthStatus, GssService, ReplyHeader},

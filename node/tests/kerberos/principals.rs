@@ -2,10 +2,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt as _};
 
-use forebay_node::{
-    client::{Session, SessionOptions},
-    files::{ExportOptions, Squash},
-};
+use forebay_client::{Session, SessionOptions};
 use forebay_proto::{
     nfs4::{
         Attr, Attributes, Op, OpReply, Stateid, Status,
@@ -14,6 +11,7 @@ use forebay_proto::{
     },
     rpc::GssService,
 };
+use forebay_server::files::{ExportOptions, Squash};
 
 use crate::{
     common::{Lab, done, ops::*, status},

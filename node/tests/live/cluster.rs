@@ -1,6 +1,6 @@
 //! Any node reports on the whole cluster. Actions require the admin token.
 
-use forebay_node::admin::doctor::{ClusterDiagnosis, Severity};
+use forebay_admin::doctor::{ClusterDiagnosis, Severity};
 use forebay_proto::nfs4::Stateid;
 
 use crate::{

@@ -5,8 +5,8 @@ use std::{
     os::unix::fs::{PermissionsExt as _, chown},
 };
 
+use forebay_client::{Session, SessionOptions};
 use forebay_fixtures::ops;
-use forebay_node::client::{Session, SessionOptions};
 use forebay_proto::nfs4::Stateid;
 
 use crate::{

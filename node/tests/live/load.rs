@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use forebay_node::client::{Session, SessionOptions};
+use forebay_client::{Session, SessionOptions};
 use forebay_proto::{nfs4::Stateid, rpc::Credential, xdr::Opaque};
 use tokio::task::JoinSet;
 

@@ -18,7 +18,7 @@ use std::{
     process::{Command, Output},
 };
 
-use forebay_node::admin::live::view::{LiveView, NodeRow};
+use forebay_admin::live::view::{LiveView, NodeRow};
 
 use crate::farm::Farm;
 

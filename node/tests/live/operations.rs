@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use forebay_node::client::Session;
+use forebay_client::Session;
 use forebay_proto::{
     nfs3::{GetAttr, call_record},
     nfs4::{LockType, OpReply, Stateid, Status, open},

@@ -10,8 +10,8 @@ use std::{
 };
 
 use forebay_chaos::lab::net::Net;
+use forebay_client::{Session, SessionOptions};
 use forebay_fixtures::process::Process;
-use forebay_node::client::{Session, SessionOptions};
 
 use crate::{
     farm::Farm,

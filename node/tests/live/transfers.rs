@@ -2,8 +2,8 @@
 
 use std::fs;
 
+use forebay_client::{Session, SessionOptions};
 use forebay_fixtures::{model::pattern, ops};
-use forebay_node::client::{Session, SessionOptions};
 use forebay_proto::nfs4::{OpReply, Stateid};
 
 use crate::{

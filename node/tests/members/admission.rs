@@ -7,15 +7,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use forebay_meta::state::NodeId;
-use forebay_node::{
-    cluster::{
-        control::{CallError, Control, Topic},
-        join::Token,
-        transport::{ControlChannels, JoinConnection},
-    },
-    peer::{ClusterAuthority, NodeKey, PeerIdentity},
+use forebay_cluster::{
+    control::{CallError, Control, Topic},
+    identity::{ClusterAuthority, NodeKey, PeerIdentity},
+    join::Token,
+    transport::{ControlChannels, JoinConnection},
 };
+use forebay_meta::state::NodeId;
 use forebay_proto::cluster::ClusterId;
 
 use crate::farm::{Farm, TOKEN};

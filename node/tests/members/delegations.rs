@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use forebay_node::client::{Session, SessionOptions};
+use forebay_client::{Session, SessionOptions};
 use forebay_proto::nfs4::{Op, OpReply, Stateid, Status, callback::CallbackOp, ops::open::OpenDelegation};
 
 use crate::{

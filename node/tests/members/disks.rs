@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use forebay_node::client::Session;
+use forebay_client::Session;
 use forebay_proto::nfs4::{LockType, OpReply, Stateid, Status, open, ops::lock::LockReply};
 
 use crate::{

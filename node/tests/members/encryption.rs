@@ -1,6 +1,6 @@
 //! A TLS client connected to a node other than its home node.
 
-use forebay_node::client::{Connection, Session, SessionOptions};
+use forebay_client::{Connection, Session, SessionOptions};
 use forebay_proto::nfs4::{Op, OpReply, Status, ops::sequence::SequenceArgs};
 
 use crate::{

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use forebay_node::client::Session;
+use forebay_client::Session;
 use forebay_proto::nfs4::{Attr, Attributes, FileHandle, LockType, Op, OpReply, Stateid, Status, acl::ACL, open};
 
 use crate::{

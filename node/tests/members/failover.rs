@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use forebay_node::client::{CallError, Connection, Session, SessionOptions};
+use forebay_client::{CallError, Connection, Session, SessionOptions};
 use forebay_proto::{
     nfs3::{GetAttr, Mkdir, MkdirArgs, Remove, Rename, RenameArgs, Sattr, Status as Status3},
     nfs4::{

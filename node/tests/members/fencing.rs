@@ -7,8 +7,8 @@ use std::{
 };
 
 use bytes::Bytes;
+use forebay_client::{Session, SessionOptions};
 use forebay_fixtures::link::Link;
-use forebay_node::client::{Session, SessionOptions};
 use forebay_proto::{
     nfs3,
     nfs4::{Stateid, Status},

@@ -131,7 +131,7 @@ async fn features_are_off_until_all_nodes_respond_and_upgrade_is_finalised() {
 
 /// Makes a cluster's first node from a backup of a data directory of release 0.1.0.
 pub(crate) async fn restore(farm: &Farm) {
-    use forebay_node::backup::{RecoveryKey, scheduler::BackupProducer};
+    use forebay_recovery::backup::{RecoveryKey, scheduler::BackupProducer};
     let (from, to) = (&farm.home.path().join("released"), farm.home.path().join("data-0"));
     let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("../meta/testdata/data-directory-0.1.0");
     assert!(Command::new("cp").arg("-r").arg(released).arg(from).status().unwrap().success());

@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use forebay_node::client::{Connection, Session, SessionOptions, layouts};
+use forebay_client::{Connection, Session, SessionOptions, layouts};
 use forebay_proto::{
     nfs3::{self, mount::Mnt, nlm},
     nfs4::{LockType, Op, Stateid, Status, open},

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use forebay_node::client::{Session, SessionOptions, layouts};
+use forebay_client::{Session, SessionOptions, layouts};
 use forebay_proto::{
     nfs3::{self, GetAttr, Read, ReadArgs, Status as Status3, Write, WriteArgs},
     nfs4::{

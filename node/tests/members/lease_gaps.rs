@@ -1,7 +1,7 @@
 //! A node returns after a gap in its node lease, with clients that stayed connected to it. They must not keep state that
 //! the cluster has taken from them meanwhile.
 
-use forebay_node::client::{Session, SessionOptions};
+use forebay_client::{Session, SessionOptions};
 use forebay_proto::nfs4::{LockType, Stateid, Status};
 
 use crate::{

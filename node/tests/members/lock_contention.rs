@@ -13,7 +13,7 @@ use std::{
 };
 
 use fastrand::Rng;
-use forebay_node::client::{CallError, Session, SessionOptions};
+use forebay_client::{CallError, Session, SessionOptions};
 use forebay_proto::nfs4::{LockType, Op, OpReply, Stateid, Status, open, ops::lock::LockReply};
 
 use crate::{common::ops, farm::Farm};

@@ -123,8 +123,8 @@ async fn held_locks_outlast_an_upgrade_from_the_previous_release_and_its_finalis
             farm.wait("the finalisation", || forebay(farm.admin(0), None, &["upgrade", "finalize"]).status.success());
         }
         // The NFSv4 client keeps its client ID, as after a reconnection.
-        let options = forebay_node::client::SessionOptions::new(farm.nfs(1), "four", 0, 0);
-        four = forebay_node::client::Session::resume(&options, four.clientid, four.sequence + 1).await.unwrap();
+        let options = forebay_client::SessionOptions::new(farm.nfs(1), "four", 0, 0);
+        four = forebay_client::Session::resume(&options, four.clientid, four.sequence + 1).await.unwrap();
         for asked in 0..3 {
             other.reconnect(farm.nfs(asked)).await;
             assert_eq!([lock(&other).await, other.test(20..21, false).await.status], [Denied; 2], "after {node:?}");

@@ -1,6 +1,6 @@
 //! A file that is open or locked outlives its name at the source, also when its client's node stops in order.
 
-use forebay_node::client::{Session, SessionOptions};
+use forebay_client::{Session, SessionOptions};
 use forebay_proto::{
     nfs3::{self, nlm},
     nfs4::{FileHandle, Op, OpReply, Stateid},

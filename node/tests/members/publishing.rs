@@ -3,7 +3,7 @@
 
 use std::{fs, path::PathBuf};
 
-use forebay_node::client::Session;
+use forebay_client::Session;
 use forebay_proto::nfs4::{LockType, Op, OpReply, Stateid, Status};
 
 use crate::{

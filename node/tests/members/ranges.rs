@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use forebay_node::client::{Session, SessionOptions};
+use forebay_client::{Session, SessionOptions};
 use forebay_proto::nfs4::{LockType, Op, OpReply, Stateid, open, ops::lock::LockReply};
 
 use crate::{
@@ -39,7 +39,7 @@ fn file(op: Op) -> Vec<Op> {
     [ops::at("/tree/file"), vec![op]].concat()
 }
 
-async fn open_at(farm: &Farm, node: usize, who: &'static str) -> (forebay_node::client::Session, Stateid) {
+async fn open_at(farm: &Farm, node: usize, who: &'static str) -> (forebay_client::Session, Stateid) {
     let session = farm.client(node, who).await;
     let opening = || ops::at_then("/tree", [ops::open(who, "file", BOTH, 0)]);
     let stateid = opened(&run_retrying(&session, opening).await);

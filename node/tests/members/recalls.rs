@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use forebay_node::client::{BackChannel, Connection, Session, SessionOptions, layouts};
+use forebay_client::{BackChannel, Connection, Session, SessionOptions, layouts};
 use forebay_proto::{
     nfs4::{
         FileHandle, Op, OpReply, StableHow, Stateid, Status,

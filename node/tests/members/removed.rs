@@ -7,15 +7,15 @@ use std::{
     time::Duration,
 };
 
+use forebay_cluster::{
+    membership::{Cluster, NodeOptions},
+    options::{ClusterConfig, Token},
+};
 use forebay_meta::{
     Command,
     state::{Identity, NodeId},
 };
-use forebay_node::{
-    cluster::membership::{Cluster, NodeOptions},
-    config::{ClusterConfig, Token},
-    server::Failover,
-};
+use forebay_server::server::Failover;
 
 use crate::farm::{Farm, TOKEN};
 

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use forebay_node::client::{Session, SessionOptions};
+use forebay_client::{Session, SessionOptions};
 use forebay_proto::nfs4::{FileHandle, LockType, Op, OpReply, Stateid, Status, open, ops::create::CreateType};
 
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use forebay_node::client::{Session, SessionOptions};
+use forebay_client::{Session, SessionOptions};
 use forebay_proto::{
     nfs3,
     nfs4::{Op, Status},

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use forebay_node::client::{Connection, Session};
+use forebay_client::{Connection, Session};
 use forebay_proto::nfs4::{
     Attr, Attributes, Op, Stateid,
     ops::{destroy_session::DestroySessionArgs, open::OpenDelegation},

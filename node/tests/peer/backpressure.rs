@@ -2,8 +2,8 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
+use forebay_cluster::chunks::{Fetched, PeerServerOptions, Provided};
 use forebay_fixtures::eventually;
-use forebay_node::peer::{Fetched, PeerServerOptions, Provided};
 use forebay_proto::cluster::frame::{Fetch, IN_FLIGHT_MAX, PeerOp, Priority, ReplyBody, Request, frame};
 use tokio::sync::{Notify, Semaphore};
 

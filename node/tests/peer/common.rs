@@ -10,11 +10,11 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use forebay_fixtures::eventually;
-use forebay_node::peer::{
-    Caller, ChunkProvider, ClusterAuthority, NodeKey, Peer, PeerIdentity, PeerMetrics, PeerOptions, PeerServerOptions,
-    Provided, server,
+use forebay_cluster::{
+    chunks::{Caller, ChunkProvider, Peer, PeerMetrics, PeerOptions, PeerServerOptions, Provided, server},
+    identity::{ClusterAuthority, NodeKey, PeerIdentity},
 };
+use forebay_fixtures::eventually;
 use forebay_proto::{
     cluster::{
         ClusterId, FileKey, NodeId, RingEpoch, Version,

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use forebay_cluster::chunks::{Fetched, PeerError, PeerOptions, PeerServerOptions, Provided};
 use forebay_fixtures::{apply, eventually, in_virtual_time, virtual_time::pace};
-use forebay_node::peer::{Fetched, PeerError, PeerOptions, PeerServerOptions, Provided};
 use forebay_proto::cluster::frame::{Data, PayloadLength, PeerOp, ReplyBody, Request, frame};
 use futures_util::future::join_all;
 use tokio::net::TcpListener;

@@ -6,8 +6,8 @@ use std::{
 };
 
 use bytes::Bytes;
+use forebay_cluster::chunks::{Caller, ChunkProvider, Fetched, FillNotifier, PeerError, PeerServerOptions, Provided};
 use forebay_fixtures::{apply, in_virtual_time, virtual_time::pace};
-use forebay_node::peer::{Caller, ChunkProvider, Fetched, FillNotifier, PeerError, PeerServerOptions, Provided};
 use forebay_proto::{
     cluster::{
         RingEpoch,

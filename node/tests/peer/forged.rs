@@ -2,8 +2,8 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
+use forebay_cluster::chunks::{Fetched, PeerError, PeerServerOptions};
 use forebay_fixtures::eventually;
-use forebay_node::peer::{Fetched, PeerError, PeerServerOptions};
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},

@@ -6,7 +6,10 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use forebay_node::peer::{Fetched, NodeKey, PeerError, PeerIdentity, PeerServerOptions};
+use forebay_cluster::{
+    chunks::{Fetched, PeerError, PeerServerOptions},
+    identity::{NodeKey, PeerIdentity},
+};
 use forebay_proto::cluster::{
     ClusterId, NodeId,
     frame::{Greeting, GreetingRefusal, frame},

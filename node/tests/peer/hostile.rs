@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use forebay_cluster::chunks::{Fetched, PeerError, PeerServerOptions, Provided};
 use forebay_fixtures::eventually;
-use forebay_node::peer::{Fetched, PeerError, PeerServerOptions, Provided};
 use forebay_proto::{
     cluster::frame::{
         Data, Greeting, IN_FLIGHT_MAX, PAYLOAD_MAX, PayloadLength, PeerOp, Reply, ReplyBody, Request, frame,

@@ -3,8 +3,8 @@
 use std::{io::ErrorKind, time::Duration};
 
 use forebay_chaos::lab::{kernel_client::KernelClient, net::Net};
+use forebay_cluster::chunks::{Fetched, PeerServerOptions};
 use forebay_ktls::{RECORDS_MAX, Stream, prepare};
-use forebay_node::peer::{Fetched, PeerServerOptions};
 use rustls::{ConnectionTrafficSecrets, ExtractedSecrets};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},

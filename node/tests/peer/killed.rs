@@ -8,8 +8,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use forebay_cluster::{
+    chunks::{Fetched, PeerError, PeerOptions, PeerServerOptions},
+    identity::{NodeKey, PeerIdentity},
+};
 use forebay_fixtures::eventually;
-use forebay_node::peer::{Fetched, NodeKey, PeerError, PeerIdentity, PeerOptions, PeerServerOptions};
 use forebay_proto::cluster::NodeId;
 use futures_util::future::join_all;
 use rustix::process::{Pid, Signal, kill_process};
@@ -71,7 +74,7 @@ fn start(directory: &Path) -> (Process, SocketAddr) {
 }
 
 /// Fetches continuously and checks every result. Returns when the peer is down.
-async fn fetch_until_down(peer: &forebay_node::peer::Peer) -> (usize, usize) {
+async fn fetch_until_down(peer: &forebay_cluster::chunks::Peer) -> (usize, usize) {
     let (mut whole_chunks, mut lost) = (0, 0);
     for chunk in 0.. {
         match peer.fetch(EPOCH, whole(chunk % 8), TIMEOUT).await {

@@ -8,8 +8,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use forebay_cluster::chunks::{Fetched, PeerError, PeerServerOptions, Provided};
 use forebay_fixtures::{apply, eventually, in_virtual_time, virtual_time::pace};
-use forebay_node::peer::{Fetched, PeerError, PeerServerOptions, Provided};
 use forebay_proto::cluster::{
     RingEpoch,
     frame::{IN_FLIGHT_MAX, Refusal},

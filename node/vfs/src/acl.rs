@@ -17,7 +17,6 @@ pub use self::posix::{PosixAcl, PosixAcls};
 
 /// The kind of ACL that a file system stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum AclModel {
     Nfs4,
     Posix,
@@ -25,7 +24,6 @@ pub enum AclModel {
 
 /// The ACL of an object.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Acl {
     /// Entries in order. Users and groups are numeric wherever their names can be mapped.
     Nfs4(Vec<AclEntry>),
@@ -34,7 +32,6 @@ pub enum Acl {
 
 /// The subject of an NFSv4 entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Who {
     Owner,
     OwningGroup,

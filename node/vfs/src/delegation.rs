@@ -27,6 +27,9 @@ use bytes::Bytes;
 use forebay_proto::cluster::{FileKey, NodeId};
 use serde::{Deserialize, Serialize};
 
+/// How long a file owner waits for an unreachable holder before it revokes a delegation.
+pub const UNREACHABLE_HOLDER_WAIT_MS: u64 = 15_000;
+
 /// How long a file is not delegated after a recall. Clients that share it would only wait for one recall after another.
 pub const RECALL_COOLDOWN_MS: u64 = 30_000;
 /// Size at which an [`ExpiringSet`] starts to prune expired entries. It prunes again at each higher power of two.
@@ -38,7 +41,6 @@ pub type RecallCooldown<K, S> = ExpiringSet<K, S, RECALL_COOLDOWN_MS>;
 /// A set whose keys expire `LIFETIME_MS` after their last insertion. `S` is the hasher, and `now` is in milliseconds of
 /// a monotonic clock.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct ExpiringSet<K, S, const LIFETIME_MS: u64> {
     expiries: HashMap<K, u64, S>,
 }
@@ -179,8 +181,7 @@ pub trait DelegationRegistry: fmt::Debug + Send + Sync {
         false
     }
 
-    /// Unstable. Waits until the client [has no pending returns](Self::has_pending_returns) from before this call.
-    #[doc(hidden)]
+    /// Waits until the client [has no pending returns](Self::has_pending_returns) from before this call.
     async fn flush_returns(&self, _client: u64) {}
 
     /// Collects the delegations of an adopted client. Later recalls come to this node.

@@ -4,10 +4,7 @@
 //! A [`SourceHandle`] identifies the same object for as long as that object exists, across renames and restarts.
 
 pub mod acl;
-mod compat;
 pub mod delegation;
-#[doc(hidden)]
-pub mod internal;
 pub mod mutation;
 pub mod referral;
 pub mod remote;
@@ -17,6 +14,4 @@ mod types;
 pub mod units;
 pub mod volume;
 
-#[doc(hidden)]
-pub use compat::keeping;
 pub use types::*;

@@ -2,7 +2,6 @@
 
 /// Where a referral leads.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Referral {
     /// The path of the referral below the source's root, without a leading slash.
     pub directory: String,

@@ -25,8 +25,12 @@ use super::{
     acl::{Acl, AclModel},
     referral::Referral,
 };
-#[doc(hidden)]
-pub use crate::compat::remote::*;
+
+/// The bytes per second that a source is taken to deliver, as far as its replies do not show otherwise.
+pub const ASSUMED_RATE: f64 = 32e6;
+
+/// The machine name in a node's AUTH_SYS credentials, by which a source that is another Forebay recognises it.
+pub const MACHINE_NAME: &str = "forebay";
 
 /// The priority of a request. Speculative requests are shed first.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
@@ -131,18 +135,6 @@ pub trait OwnerGrant: fmt::Debug + Send + Sync {
     fn number(&self) -> u64;
     /// Activates the grant, once the attributes are in the cache under its number.
     fn accept(&self);
-
-    /// The name that [`OwnerGrant::accept`] had in release 0.1.0.
-    #[deprecated(note = "use `accept`")]
-    fn remembered(&self) {
-        self.accept();
-    }
-
-    /// The name that [`OwnerGrant::is_stable`] had in release 0.1.0.
-    #[deprecated(note = "use `is_stable`")]
-    fn is_settled(&self) -> bool {
-        self.is_stable()
-    }
 }
 
 /// Data of a file.
@@ -254,23 +246,20 @@ pub enum Health {
 
 /// How far away and how busy a source is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SourceLoad {
     /// The round-trip time when the source is idle; zero if it is unknown.
     pub round_trip: Duration,
     /// The source has slowed down, so it must get no speculative requests.
     pub is_congested: bool,
-    /// Unstable. The bytes that it could deliver in a round trip, beside those that clients wait for.
-    #[doc(hidden)]
+    /// The bytes that it could deliver in a round trip, beside those that clients wait for.
     pub spare: u64,
-    /// Unstable. Each byte costs money or burst credit, so nothing is spare for guesses.
-    #[doc(hidden)]
+    /// Each byte costs money or burst credit, so nothing is spare for guesses.
     pub is_metered: bool,
 }
 
 impl SourceLoad {
     pub fn new(round_trip: Duration, is_congested: bool) -> Self {
-        let spare = (crate::internal::ASSUMED_RATE * round_trip.as_secs_f64()) as u64;
+        let spare = (ASSUMED_RATE * round_trip.as_secs_f64()) as u64;
         Self { round_trip, is_congested, spare, is_metered: false }
     }
 }
@@ -321,28 +310,6 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
         targets: &[LookupTarget],
         options: LookupOptions,
     ) -> Result<Vec<Result<LookupResult, SourceError>>, SourceError>;
-
-    /// The name that [`RemoteSource::lookup_attributes`] had in release 0.1.0.
-    #[deprecated(note = "use `lookup_attributes`")]
-    async fn look(
-        &self,
-        ctx: &RequestContext,
-        target: &LookupTarget,
-        options: LookupOptions,
-    ) -> Result<LookupResult, SourceError> {
-        self.lookup_attributes(ctx, target, options).await
-    }
-
-    /// The name that [`RemoteSource::lookup_attributes_many`] had in release 0.1.0.
-    #[deprecated(note = "use `lookup_attributes_many`")]
-    async fn look_many(
-        &self,
-        ctx: &RequestContext,
-        targets: &[LookupTarget],
-        options: LookupOptions,
-    ) -> Result<Vec<Result<LookupResult, SourceError>>, SourceError> {
-        self.lookup_attributes_many(ctx, targets, options).await
-    }
 
     /// The parent of a directory.
     async fn parent(&self, ctx: &RequestContext, dir: &ObjectId) -> Result<ObjectInfo, SourceError>;

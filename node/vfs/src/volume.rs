@@ -6,7 +6,7 @@
 //!   always returns a result.
 //! * An object of another volume is refused with [`SourceError::BadHandle`].
 
-pub(crate) mod internal;
+pub mod caching;
 
 use std::{
     any::Any,
@@ -21,8 +21,6 @@ use bytes::Bytes;
 use forebay_pages::Piped;
 use forebay_proto::cluster::{FileKey, NodeId};
 
-#[doc(hidden)]
-pub use crate::compat::volume::*;
 use crate::{
     AccessMask, Advice, Credentials, DirectoryEntry, FileAttributes, FileKind, NewObject, ObjectId, SeekWhat,
     SetAttributes, SourceError, SourceFsid, SourceHandle, SpaceAttributes, XattrSet,
@@ -30,6 +28,9 @@ use crate::{
     referral::Referral,
     remote::{DirectoryChange, OpenPin},
 };
+
+/// The directory in an export's root that has the backups, and that clients do not see.
+pub const HIDDEN_DIRECTORY: &str = ".forebay";
 
 type Result<T> = std::result::Result<T, SourceError>;
 
@@ -142,7 +143,6 @@ pub struct WriteDone {
 
 /// How old the result of [`Volume::cached_attributes`] may be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum MaxAge {
     /// Requested from the source or the file owner since this time. Such attributes are valid for a call that began
     /// then, even if they have expired for later calls.
@@ -162,9 +162,8 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
         false
     }
 
-    /// Unstable, like the module of its result.
-    #[doc(hidden)]
-    fn internal(&self) -> Option<&dyn internal::CachingVolume> {
+    /// The operations of a cache, if the volume is one.
+    fn as_cache(&self) -> Option<&dyn caching::CachingVolume> {
         None
     }
 
@@ -191,27 +190,11 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
     async fn attributes(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<FileAttributes>;
 
     /// Cached attributes that satisfy `max_age`, even if they have expired. Never waits.
-    #[allow(deprecated, reason = "an implementation may override only the deprecated methods")]
     fn cached_attributes(&self, object: &dyn Object, max_age: MaxAge) -> Option<Result<FileAttributes>> {
         match max_age {
-            MaxAge::Since(began) => self.attributes_since(object, began),
-            MaxAge::AttributeTimeout => self.attributes_lately(object),
+            MaxAge::Since(_) | MaxAge::AttributeTimeout => None,
             MaxAge::Unlimited => self.attributes_now(object),
         }
-    }
-
-    // The default of `cached_attributes` calls the next two methods, so their defaults must not call it. A volume that
-    // overrides it forwards them to it.
-    #[doc(hidden)]
-    #[deprecated(note = "use `cached_attributes` with `MaxAge::Since`")]
-    fn attributes_since(&self, _object: &dyn Object, _began: Instant) -> Option<Result<FileAttributes>> {
-        None
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `cached_attributes` with `MaxAge::AttributeTimeout`")]
-    fn attributes_lately(&self, _object: &dyn Object) -> Option<Result<FileAttributes>> {
-        None
     }
 
     /// For each object, the result of a GETATTR at the source. It is background work, and may be refused.

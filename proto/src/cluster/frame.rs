@@ -13,9 +13,6 @@ use bytes::{Buf, BufMut, Bytes, BytesMut, buf::Limit};
 use super::keys::{ClusterId, FileKey, NodeId, RingEpoch, Version};
 use crate::xdr::{Opaque, Reader, Writer, Xdr, XdrError, xdr_enum, xdr_struct, xdr_union};
 
-#[doc(hidden)]
-pub use crate::compat::frame::*;
-
 /// The newest supported protocol version. Version 2 adds [`PeerOp::Want`].
 pub const NEWEST: u32 = 2;
 /// The oldest supported version. Rolling upgrades need the previous version until every node has the next.

@@ -72,12 +72,11 @@ impl Ring {
         Self::with_tokens(epoch, members, |node| node.0)
     }
 
-    /// Unstable. As [`Ring::new`], but a member has the points of the node whose ID is its `token`. Of several with one
+    /// As [`Ring::new`], but a member has the points of the node whose ID is its `token`. Of several with one
     /// token, all but the first have the points of their own IDs.
     ///
     /// # Errors
     /// As [`Ring::new`].
-    #[doc(hidden)]
     pub fn with_tokens(
         epoch: RingEpoch,
         members: &[(NodeId, Weight)],
@@ -120,8 +119,7 @@ impl Ring {
         &self.members
     }
 
-    /// Unstable. The token of a member. Tokens increase with the time at which their points first entered a ring.
-    #[doc(hidden)]
+    /// The token of a member. Tokens increase with the time at which their points first entered a ring.
     pub fn token(&self, node: NodeId) -> u64 {
         self.members.binary_search_by_key(&node, |member| member.0).map_or(node.0, |slot| self.tokens[slot])
     }

@@ -28,7 +28,6 @@ procedures! {
 xdr_struct! {
     /// `aclent`.
     #[derive(Copy)]
-    #[non_exhaustive]
     pub struct Entry { tag: u32, id: u32, permissions: u32 }
 }
 
@@ -41,7 +40,6 @@ impl Entry {
 xdr_struct! {
     /// `secattr`. A list is empty if `mask` asks only for its length.
     #[derive(Default)]
-    #[non_exhaustive]
     pub struct Acls {
         mask: u32,
         access_count: u32,

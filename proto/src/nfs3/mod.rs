@@ -20,8 +20,5 @@ pub use procedures::*;
 pub use status::{Failed, Outcome, Status};
 pub use types::*;
 
-#[doc(hidden)]
-pub use crate::compat::nfs3::*;
-
 pub const PROGRAM: u32 = 100_003;
 pub const VERSION: u32 = 3;

@@ -25,7 +25,6 @@ procedures! { PROGRAM, VERSION;
 
 xdr_enum! {
     /// `nlm4_stats`.
-    #[non_exhaustive]
     pub enum Status {
         Granted = 0,
         Denied = 1,
@@ -48,48 +47,41 @@ impl ProcedureResult for LockResult {}
 xdr_struct! {
     /// `nlm4_lock`. `svid` identifies a process of the caller, and a length of 0 reaches to the end of the file.
     #[derive(Default)]
-    #[non_exhaustive]
     pub struct Region { caller_name: NetObject, file: FileHandle, owner: NetObject, svid: u32, offset: u64, length: u64 }
 }
 
 xdr_struct! {
     /// `nlm4_testargs`.
     #[derive(Default)]
-    #[non_exhaustive]
     pub struct TestArgs { cookie: NetObject, exclusive: bool, region: Region }
 }
 
 xdr_struct! {
     /// `nlm4_lockargs`. `state` is the caller's NSM state number.
     #[derive(Default)]
-    #[non_exhaustive]
     pub struct LockArgs { cookie: NetObject, block: bool, exclusive: bool, region: Region, reclaim: bool, state: u32 }
 }
 
 xdr_struct! {
     /// `nlm4_cancargs`.
     #[derive(Default)]
-    #[non_exhaustive]
     pub struct CancelArgs { cookie: NetObject, block: bool, exclusive: bool, region: Region }
 }
 
 xdr_struct! {
     /// `nlm4_unlockargs`.
     #[derive(Default)]
-    #[non_exhaustive]
     pub struct UnlockArgs { cookie: NetObject, region: Region }
 }
 
 xdr_struct! {
     /// `nlm4_holder`.
     #[derive(Default)]
-    #[non_exhaustive]
     pub struct Holder { exclusive: bool, svid: u32, owner: NetObject, offset: u64, length: u64 }
 }
 
 /// `nlm4_testres`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct TestResult {
     pub cookie: NetObject,
     pub status: Status,

@@ -48,7 +48,6 @@ pub mod mask {
 
 xdr_struct! {
     /// `nfsace4`.
-    #[non_exhaustive]
     pub struct AclEntry { kind: u32, flags: u32, mask: u32, who: Principal }
 }
 
@@ -66,13 +65,11 @@ pub type Pathname = List<Component, 256>;
 
 xdr_struct! {
     /// `fs_location4`: servers that have a file system, and its path on them.
-    #[non_exhaustive]
     pub struct FsLocation { servers: List<LimitedOpaque, SHORT_LIST_MAX>, path: Pathname }
 }
 
 xdr_struct! {
     /// `fs_locations4`.
-    #[non_exhaustive]
     pub struct FsLocations {
         /// The file system's path on the server that was asked.
         root: Pathname,

@@ -12,8 +12,5 @@ pub use message::{
 };
 pub use record::{RecordError, RecordReader, marker};
 
-#[doc(hidden)]
-pub use crate::compat::rpc::*;
-
 /// The only supported RPC version.
 pub const RPC_VERSION: u32 = 2;

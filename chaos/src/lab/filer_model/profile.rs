@@ -2,7 +2,6 @@
 
 /// The behaviour of one filer over one protocol version.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 #[expect(clippy::struct_excessive_bools, reason = "independent behaviours")]
 pub struct Profile {
     /// The name of its directory at the real server, and of its export.

@@ -9,7 +9,6 @@ use crate::state::{ByteRangeLock, FileKey, NodeId};
 
 /// Identifies a call of a host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct HostCall {
     pub host: HostName,
     /// A hash that only the call's retransmissions share.
@@ -26,7 +25,6 @@ impl HostCall {
 
 /// What a node has learnt about a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Sighting {
     /// Its lock manager has answered on this port.
     Answered(u16),
@@ -42,7 +40,6 @@ pub enum Sighting {
 /// The argument of [`Command::ChangeHost`](crate::Command::ChangeHost). Where it has a [`HostCall`], the client ID of
 /// the lock is ignored. Where it has `seen_ms`, it applies only if the host has not been seen since.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum HostChange {
     /// Acquires a lock on a key with its identity. A repeated call gets `Absent` unless the lock is held.
     Lock {

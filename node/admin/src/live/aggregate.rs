@@ -11,7 +11,7 @@ use super::view::{ClusterView, EventView, ExportView, History, LiveView, NodeRep
 use crate::{
     cluster::Members,
     doctor::{Finding, NodeFinding, Severity, members},
-    fanout::Responses,
+    query::Responses,
 };
 
 /// Maximum number of events shown.
@@ -63,6 +63,7 @@ pub fn merge(
         slowest: slowest(&reports),
         events: events(&reports),
         troubles: problems,
+        ..LiveView::default()
     }
 }
 
@@ -237,6 +238,7 @@ mod tests {
             sources: vec![SourceView { export: "/a".into(), url: "nfs://f/a".into(), silent_to: vec![], budget }],
             slowest: (1..=15).map(|took| SlowView { took_ms: f64::from(took), node, ..SlowView::default() }).collect(),
             events: vec![event(900 + node, "node 3 is lost", &[]), event(5_000, "the cache store failed", &[node])],
+            ..NodeReport::default()
         }
     }
 

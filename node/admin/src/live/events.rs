@@ -65,12 +65,6 @@ pub struct Debouncer {
 }
 
 impl Debouncer {
-    /// The name that [`Debouncer::record`] had in release 0.1.0.
-    #[deprecated(note = "use `record`")]
-    pub fn look(&mut self, now: u64) -> u64 {
-        self.record(now)
-    }
-
     /// Records the current count, and returns the last settled one.
     pub fn record(&mut self, now: u64) -> u64 {
         self.unchanged = if now == self.latest { self.unchanged.saturating_add(1) } else { 0 };

@@ -37,16 +37,14 @@ use self::{
     view::{LiveView, NodeReport},
 };
 use super::{
-    Admin,
-    clients::{self, ClientRow},
+    Admin, clients,
     cluster::Members,
     doctor::members,
-    fanout::{self, AdminRequest, Responses},
     nodes::Identity,
     problems,
-    query::{Queries, Query},
+    query::{Queries, Query, Responses},
     sizing::Rates,
-    waits::{RecentWaits, Waits, WithWaits},
+    waits::{RecentWaits, Waits},
 };
 use crate::savings::Savings;
 
@@ -64,8 +62,6 @@ const RANKINGS: Query = Query::Rankings { limit: 3 * BUSIEST_SHOWN };
 #[derive(Debug)]
 pub struct Live {
     pub(super) admin: Admin,
-    /// `None`: the view has neither the health model nor clients.
-    queries: Option<Arc<Queries>>,
     started: Instant,
     recorded: Mutex<Recorded>,
     /// The cached response and its time. The lock coalesces concurrent requests.
@@ -86,20 +82,22 @@ struct Recorded {
 
 impl Live {
     /// Creates the state. It has no samples until [`Live::watch`] runs.
-    pub(super) fn start(admin: Admin, queries: Option<Arc<Queries>>) -> Arc<Self> {
+    pub(super) fn new(admin: Admin) -> Arc<Self> {
         let (recorded, latest) = Default::default();
-        Arc::new(Self { admin, queries, started: Instant::now(), recorded, latest })
+        Arc::new(Self { admin, started: Instant::now(), recorded, latest })
     }
 
     /// Takes a sample every second. Never returns.
-    pub async fn watch(&self) {
+    pub(super) async fn watch(&self, queries: &Queries) {
         let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         for tick in 0_u64.. {
             ticks.tick().await;
             self.refresh();
-            forebay_server::internal::calls(&self.admin.server).end(None);
-            self.queries.iter().filter(|_| tick.is_multiple_of(60)).for_each(|queries| _ = queries.savings());
+            self.admin.server.calls.end(None);
+            if tick.is_multiple_of(60) {
+                queries.savings();
+            }
         }
     }
 
@@ -145,32 +143,24 @@ impl Live {
             sources: sample::sources(&self.admin, me),
             slowest,
             events: recorded.log.views(now_ms, me),
+            waits: recorded.waits.in_window(Waits::of(&self.admin.network)),
+            forecast: Rates::of(&self.admin),
         }
     }
 
-    /// The waits of this node's clients in the last ten minutes.
-    pub(super) fn waits(&self) -> Waits {
-        self.recorded.lock().waits.in_window(Waits::of(&self.admin.network))
-    }
-
     /// Collects and merges the reports of all nodes.
-    async fn collect(&self) -> WithWaits<LiveView> {
+    async fn collect(&self, queries: &Queries) -> LiveView {
         // Read the membership first: a node that fails during the request was still expected to respond.
         let members = self.admin.cluster.as_deref().map(Members::of);
         let into_ms = self.now_ms() % STEP_MS;
-        let local = self.report(into_ms);
-        let reports =
-            fanout::ask_peers(self.admin.cluster.as_deref(), &AdminRequest::Live { into_ms }, PEER_TIMEOUT).await;
-        let (mut waits, mut rates) = (self.waits(), Rates::of(&self.admin));
-        let mut split = |report: WithWaits<NodeReport>| {
-            waits.add(report.waits);
-            rates = rates.plus(report.forecast.unwrap_or_default());
-            report.rest
-        };
-        let mut by_node: Responses<NodeReport> =
-            reports.into_iter().map(|(node, report)| (node, report.map(&mut split))).collect();
-        let own_sources = local.sources.clone();
-        by_node.insert(self.me(), Ok(local));
+        let mut by_node: Responses<NodeReport> = queries.ask_all(&Query::Live { into_ms }, PEER_TIMEOUT).await;
+        let (mut waits, mut rates) = (Waits::default(), Rates::default());
+        for report in by_node.values_mut().flatten() {
+            waits.add(std::mem::take(&mut report.waits));
+            rates = rates.plus(report.forecast);
+        }
+        let own_sources =
+            by_node.get(&self.me()).into_iter().flatten().flat_map(|own| own.sources.clone()).collect::<Vec<_>>();
         let mut view = aggregate::merge(self.me(), members.as_ref(), &self.shares(), by_node);
         // Every node reports all of a cluster-wide budget, so the sum over the nodes is wrong for it.
         for source in
@@ -181,8 +171,7 @@ impl Live {
                 sum.budget = own.budget;
             }
         }
-        view.takes_token = self.admin.access.takes_token();
-        WithWaits { rest: view, waits, forecast: None, sizing: rates.sizing() }
+        LiveView { takes_token: self.admin.access.takes_token(), waits, sizing: rates.sizing(), ..view }
     }
 
     /// Each node's share of the ring, cached per ring epoch.
@@ -202,27 +191,28 @@ impl Live {
         shares
     }
 
-    async fn response(&self) -> Bytes {
+    async fn response(&self, queries: &Queries) -> Bytes {
         let mut latest = self.latest.lock().await;
         if let Some((created, body)) = &*latest
             && created.elapsed() < RESPONSE_TTL
         {
             return body.clone();
         }
-        let body =
-            Bytes::from(serde_json::to_vec(&self.collect_all().await).expect("the live view is serialisable as JSON"));
+        let body = Bytes::from(
+            serde_json::to_vec(&self.collect_all(queries).await).expect("the live view is serialisable as JSON"),
+        );
         *latest = Some((Instant::now(), body.clone()));
         body
     }
 }
 
-pub fn routes(live: Arc<Live>) -> Router {
-    Router::new().route("/", get(page::handle)).route("/v1/live", get(handle)).with_state(live)
+pub(super) fn routes(live: Arc<Live>, queries: Arc<Queries>) -> Router {
+    Router::new().route("/", get(page::handle)).route("/v1/live", get(handle)).with_state((live, queries))
 }
 
-async fn handle(State(live): State<Arc<Live>>) -> Response {
+async fn handle(State((live, queries)): State<(Arc<Live>, Arc<Queries>)>) -> Response {
     let headers = [(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")];
-    (StatusCode::OK, headers, live.response().await).into_response()
+    (StatusCode::OK, headers, live.response(&queries).await).into_response()
 }
 
 pub(super) async fn handle_savings(State(queries): State<Arc<Queries>>) -> axum::Json<Savings> {
@@ -234,56 +224,29 @@ async fn savings(queries: &Queries) -> Savings {
     nodes.into_values().flatten().fold(Savings::default(), Savings::plus)
 }
 
-/// The body of `GET /v1/live`.
-#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
-pub struct WithClients<T> {
-    #[serde(flatten)]
-    pub rest: T,
-    /// The busiest clients.
-    #[serde(default)]
-    pub clients: Vec<ClientRow>,
-    /// The busiest users, files and directories.
-    #[serde(default)]
-    pub busiest: Rankings,
-    /// Each node's host name, or its address if it does not respond.
-    #[serde(default)]
-    pub hosts: BTreeMap<u64, String>,
-    #[serde(default)]
-    pub savings: Savings,
-}
-
 impl Live {
-    async fn collect_all(&self) -> WithClients<WithWaits<LiveView>> {
-        let Some(queries) = &self.queries else {
-            return WithClients {
-                rest: self.collect().await,
-                clients: Vec::new(),
-                busiest: Rankings::default(),
-                hosts: BTreeMap::new(),
-                savings: Savings::default(),
-            };
-        };
+    async fn collect_all(&self, queries: &Queries) -> LiveView {
         let (query, identity) = (RANKINGS, Query::Identity);
         let (mut view, mut problems, list, rankings, identities, savings) = tokio::join!(
-            self.collect(),
+            self.collect(queries),
             problems::of_cluster(queries, false),
             clients::list(queries, Some(BUSIEST_SHOWN), PEER_TIMEOUT),
             queries.ask_all(&query, PEER_TIMEOUT),
             queries.ask_all::<Identity>(&identity, PEER_TIMEOUT),
             savings(queries)
         );
-        // What only the view shows comes from nodes of an earlier release, or concerns budgets.
+        // The view adds problems that no node reports itself, such as those of budgets.
         let has = |what: &str| problems.iter().any(|problem| problem.finding.what == what);
         let is_covered = |what: &str| has(what) || matches!(what, "node-cut-off" | "no-leader") && has("no-quorum");
-        let mut others: Vec<_> = view.rest.troubles.drain(..).filter(|it| !is_covered(&it.finding.what)).collect();
+        let mut others: Vec<_> = view.troubles.drain(..).filter(|it| !is_covered(&it.finding.what)).collect();
         members::sort(&mut others);
         problems.extend(others);
         problems.sort_by_key(|problem| std::cmp::Reverse(problem.finding.severity));
-        view.rest.troubles = problems;
+        view.troubles = problems;
         let busiest = Rankings::merge(&rankings.into_values().flatten().collect::<Vec<_>>(), BUSIEST_SHOWN);
         let members = self.admin.cluster.iter().flat_map(|cluster| Members::of(cluster).nodes);
         let mut hosts: BTreeMap<_, _> = members.map(|member| (member.node, member.nfs)).collect();
         hosts.extend(identities.into_iter().filter_map(|(node, identity)| Some((node, identity.ok()?.host))));
-        WithClients { rest: view, clients: list.clients, busiest, hosts, savings }
+        LiveView { clients: list.clients, busiest, hosts, savings, ..view }
     }
 }

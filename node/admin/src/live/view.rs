@@ -6,9 +6,18 @@
 
 pub use forebay_cache::tiers::Tiers;
 pub use forebay_server::slowest::SlowView;
+use std::collections::BTreeMap;
+
+use forebay_server::activity::Rankings;
 use serde::{Deserialize, Serialize};
 
-use crate::doctor::{NodeFinding, Severity};
+use crate::{
+    clients::ClientRow,
+    doctor::{NodeFinding, Severity},
+    savings::Savings,
+    sizing::{Rates, Sizing},
+    waits::Waits,
+};
 
 /// One cache tier of a node: RAM or NVMe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -158,6 +167,9 @@ pub struct NodeReport {
     pub slowest: Vec<SlowView>,
     /// The events that the node observed.
     pub events: Vec<EventView>,
+    /// The waits of its clients in the last ten minutes.
+    pub waits: Waits,
+    pub forecast: Rates,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -217,4 +229,14 @@ pub struct LiveView {
     pub events: Vec<EventView>,
     /// Current problems, most severe first.
     pub troubles: Vec<NodeFinding>,
+    pub waits: Waits,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sizing: Option<Sizing>,
+    /// The busiest clients.
+    pub clients: Vec<ClientRow>,
+    /// The busiest users, files and directories.
+    pub busiest: Rankings,
+    /// Each node's host name, or its address if it does not respond.
+    pub hosts: BTreeMap<u64, String>,
+    pub savings: Savings,
 }

@@ -19,10 +19,9 @@ pub(super) use self::{
 use super::{
     Admin,
     cluster::Members,
-    fanout::{EARLIER_RELEASE, Responses},
     finding::{Finding, NodeFinding, Severity},
     membership_findings::{membership_findings, sort},
-    query::{Queries, Query},
+    query::{Queries, Query, Responses, STARTING},
 };
 
 const NO_QUORUM: &str = "no-quorum";
@@ -70,7 +69,7 @@ pub(super) async fn handle(State(queries): State<Arc<Queries>>) -> Json<Problems
 /// A problem that all responding nodes have is listed once, without a node.
 fn merge(members: Option<&Members>, responses: Responses<Vec<Finding>>) -> Vec<NodeFinding> {
     let errors = responses.iter().filter_map(|(node, response)| Some((*node, response.as_ref().err()?.clone())));
-    let unresponsive: BTreeMap<_, _> = errors.filter(|(_, error)| error != EARLIER_RELEASE).collect();
+    let unresponsive: BTreeMap<_, _> = errors.filter(|(_, error)| error != STARTING).collect();
     let lists: Vec<_> = responses.iter().filter_map(|(node, list)| Some((*node, list.as_ref().ok()?))).collect();
     let mut all = members.map_or_else(Vec::new, |members| membership_findings(members, &unresponsive));
     for (index, (node, list)) in lists.iter().enumerate() {
@@ -120,11 +119,8 @@ mod tests {
             why: String::new(),
             advice: String::new(),
         };
-        let responses = [
-            (1, Ok(vec![finding("all")])),
-            (2, Ok(vec![finding("all"), finding("one")])),
-            (3, Err(EARLIER_RELEASE.into())),
-        ];
+        let responses =
+            [(1, Ok(vec![finding("all")])), (2, Ok(vec![finding("all"), finding("one")])), (3, Err(STARTING.into()))];
         let merged: Vec<_> = merge(None, responses.into()).into_iter().map(|it| (it.node, it.finding.what)).collect();
         assert_eq!(merged, [(None, "all".to_owned()), (Some(2), "one".to_owned())]);
     }

@@ -1,7 +1,5 @@
 //! Problems of a node itself: its quorum, its disk, its backups, its pins, its configuration, its clients and its admin port.
 
-use forebay_recovery::internal::{claims_error, is_astray};
-
 use super::NO_QUORUM;
 use crate::{
     Admin,
@@ -49,8 +47,8 @@ pub(super) fn add(admin: &Admin, findings: &mut Vec<Finding>) {
             );
         }
     }
-    findings.extend(recovery.and_then(|recovery| claims_error(recovery)).map(|error| lost_claims(&error)));
-    if recovery.is_some_and(|recovery| is_astray(recovery)) {
+    findings.extend(recovery.and_then(|recovery| recovery.claims_error()).map(|error| lost_claims(&error)));
+    if recovery.is_some_and(|recovery| recovery.is_astray()) {
         let why = "new nodes would not find the cluster's backups, and could form a second cluster".to_owned();
         let advice = "Put one of the cluster's writable exports, or --backup-to with a URL, in every node's \
             configuration, and restart the nodes in turn.";
@@ -84,7 +82,7 @@ pub(super) fn add(admin: &Admin, findings: &mut Vec<Finding>) {
         add_finding(findings, Severity::Warning, "duplicate-client", why, advice);
     }
     add_data_servers(admin, findings);
-    if let Some(lines) = forebay_server::internal::calls(&admin.server).audit_losses() {
+    if let Some(lines) = admin.server.calls.audit_losses() {
         let why = format!("the audit log has dropped {lines} lines, because the log was written too slowly");
         let advice = "Send the node's standard error to a faster disk or collector, and lift journald's rate limit.";
         add_finding(findings, Severity::Warning, "audit-lines-dropped", why, advice);

@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use forebay_cache::internal::clock_offset;
 use forebay_exports::{source::network::NetworkSource, table};
 use forebay_vfs::SourceError;
 
@@ -96,7 +95,7 @@ pub(crate) fn root_problem(source: &NetworkSource) -> Option<Finding> {
 }
 
 fn add_clocks(sources: &[Arc<NetworkSource>], findings: &mut Vec<Finding>) {
-    let offsets = sources.iter().filter_map(|source| Some((source.server(), clock_offset(&source.cached)?)));
+    let offsets = sources.iter().filter_map(|source| Some((source.server(), source.cached.clock_offset()?)));
     for (server, offset) in offsets.collect::<BTreeMap<_, _>>() {
         let direction = if offset > 0 { "ahead of" } else { "behind" };
         let why = format!("the clock of {server} is about {} s {direction} this node's", offset.unsigned_abs());

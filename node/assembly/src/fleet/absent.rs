@@ -29,7 +29,6 @@ impl Fleet {
         match *self {}
     }
 
-    /// Unstable.
     pub async fn until_interrupted(&self) -> Duration {
         match *self {}
     }

@@ -56,7 +56,7 @@ impl Fleet {
         self.controller.until_terminating().await
     }
 
-    /// Unstable. Waits for a Spot interruption notice. Returns the time left.
+    /// Waits for a Spot interruption notice. Returns the time left.
     pub async fn until_interrupted(&self) -> Duration {
         self.controller.until_interrupted().await
     }

@@ -49,7 +49,6 @@ impl Horizon {
 /// When files were last mutated, by file ID. The exports of a node share one, because a mutation through one filehandle
 /// must expire what is cached under the file's other filehandles.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct FileHorizons {
     slots: OnceLock<Box<[Horizon]>>,
     advances: AtomicU64,

@@ -8,9 +8,8 @@ use std::{sync::Arc, time::Instant};
 
 use forebay_vfs::{
     AccessMask, Credentials, FileAttributes, FileKind, SourceError,
-    internal::Client,
     remote::{LookupOptions, LookupTarget, ObjectInfo},
-    volume::AccessAndAttributes,
+    volume::{AccessAndAttributes, caching::Client},
 };
 
 use super::{AttributeCache, horizons::Horizon};

@@ -5,8 +5,8 @@ use std::{sync::Arc, time::Instant};
 use forebay_telemetry::trace;
 use forebay_vfs::{
     Credentials, FileAttributes, SourceError,
-    internal::{CHANGE_OFFSETS, Client},
     remote::{AttributeSource, LookupOptions, LookupTarget},
+    volume::caching::{CHANGE_OFFSETS, Client},
 };
 
 use super::AttributeCache;

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use forebay_vfs::internal::Client;
+use forebay_vfs::volume::caching::Client;
 
 use super::AttributeCache;
 use crate::{

@@ -67,4 +67,8 @@ impl ClusterContext {
         let slot = &self.recent[(hash % RECENT_SLOTS as u64) as usize];
         slot.swap(hash, Ordering::Relaxed) == hash
     }
+
+    pub fn fetch_parts_while(&self, condition: impl Fn() -> bool + Send + Sync + 'static) {
+        let _ = self.has_parts.set(Box::new(condition));
+    }
 }

@@ -72,7 +72,6 @@ impl HandoffReceiver {
     }
 
     /// As [`HandoffReceiver::begin`], with another transport for chunks. Not part of the stable interface.
-    #[doc(hidden)]
     pub fn begin_with(cluster: &Cluster, peers: Arc<dyn ChunkPeers>, coherence: Arc<Coherence>, cache: Arc<Cache>) {
         cluster.register_service(Arc::new(Self { cache, peers, coherence }));
     }

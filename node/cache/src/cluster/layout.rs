@@ -30,7 +30,7 @@ pub(super) fn place_of(file: u128, index: u32) -> Place {
 
 /// Where the chunk begins that has this index, or whose part has.
 pub(super) fn chunk_offset(index: u32) -> u64 {
-    u64::from(forebay_store::internal::parts::locate(index).0) * CHUNK
+    u64::from(forebay_store::parts::locate(index).0) * CHUNK
 }
 
 /// Counts the bytes that arrive from nodes in other zones.

@@ -17,7 +17,7 @@ use forebay_cluster::{
 };
 use forebay_coherence::{coherence::Coherence, messages::TARGETS_MAX};
 use forebay_meta::state::NodeId;
-use forebay_store::{Cache, ChunkKey, internal::parts};
+use forebay_store::{Cache, ChunkKey, parts};
 use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

@@ -563,7 +563,6 @@ impl RemoteSource for ClusterSource {
             Relink::Rename { from, to, .. } => {
                 self.coherence.retry_on_ring_change(|| self.rename_intents(ctx, from, to)).await?
             }
-            _ => return how.send(self, ctx, file).await,
         };
         let reply = self.direct.relink(ctx, file, how).await;
         let wcc = reply.as_ref().ok().and_then(|reply| reply.file.as_ref());

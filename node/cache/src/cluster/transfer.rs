@@ -112,7 +112,6 @@ struct Receipt {
 
 /// How much of its stores a leaving node has offered to other nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct MoveProgress {
     pub done_bytes: u64,
     pub bytes: u64,

@@ -14,7 +14,7 @@ use std::{
 use async_trait::async_trait;
 use forebay_vfs::{
     Credentials,
-    internal::{Confirmation, DataVersion},
+    volume::caching::{Confirmation, DataVersion},
 };
 
 use super::DataCache;

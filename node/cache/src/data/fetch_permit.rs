@@ -2,7 +2,7 @@
 
 use std::{future::Future, pin::Pin, time::Duration};
 
-use forebay_pages::internal::{Account, Charge};
+use forebay_pages::{Account, Charge};
 
 /// A fetch that takes longer waits for the source, not for the cache. Flow control bounds those.
 const SLOW_FETCH: Duration = Duration::from_secs(1);

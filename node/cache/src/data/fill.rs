@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use forebay_store::{
     ChunkKey, Fill, Placement,
-    internal::parts::{self, Blocks},
+    parts::{self, Blocks},
 };
 use forebay_telemetry::trace;
 use forebay_vfs::{

@@ -7,7 +7,7 @@ use std::{ops::Range, sync::Arc};
 use bytes::Bytes;
 use forebay_store::{
     Cache, ChunkKey, Tier,
-    internal::parts::{self, Blocks},
+    parts::{self, Blocks},
 };
 use forebay_vfs::SourceError;
 

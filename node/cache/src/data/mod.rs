@@ -17,11 +17,10 @@ use std::{
 };
 
 use bytes::{Buf, Bytes};
-use forebay_store::internal::{
-    FetchMemory,
+use forebay_store::{
+    Cache, ChunkKey, FetchMemory, Fill, Placement, Tier,
     parts::{self, Blocks},
 };
-use forebay_store::{Cache, ChunkKey, Fill, Placement, Tier};
 use forebay_telemetry::trace;
 use forebay_vfs::{
     Credentials, FileAttributes, SourceError,

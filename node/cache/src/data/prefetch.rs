@@ -14,7 +14,7 @@ use std::{
 
 use forebay_store::{
     Fill, Tier,
-    internal::parts::{self, BLOCK, Blocks},
+    parts::{self, BLOCK, Blocks},
 };
 use forebay_vfs::Credentials;
 
@@ -145,7 +145,7 @@ impl DataCache {
     }
 
     /// The memory for data that no reader waits for, if there is any.
-    pub(super) fn try_read_ahead(&self, bytes: u64) -> Option<forebay_pages::internal::Charge> {
+    pub(super) fn try_read_ahead(&self, bytes: u64) -> Option<forebay_pages::Charge> {
         self.memory.read_ahead.try_charge(bytes as usize)
     }
 

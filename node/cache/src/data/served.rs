@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use forebay_telemetry::internal::note_tier;
+use forebay_telemetry::trace::note_tier;
 use parking_lot::Mutex;
 
 use super::DataCache;

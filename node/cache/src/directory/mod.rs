@@ -13,9 +13,8 @@ use std::{
 use bytes::Bytes;
 use forebay_vfs::{
     Credentials, DirectoryEntry, EntryObject, FileAttributes, FileKind, ObjectId, SourceError, SourceHandle,
-    internal::Client,
     remote::{LookupOptions, LookupTarget, Page, Purpose, RequestContext},
-    volume::{EntrySink, ListLimits},
+    volume::{EntrySink, ListLimits, caching::Client},
 };
 
 pub(crate) use self::{

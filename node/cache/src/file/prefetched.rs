@@ -1,6 +1,6 @@
 //! What a file's cache entry records for the prefetching of its data.
 
-use forebay_store::internal::parts::{self, Blocks};
+use forebay_store::parts::{self, Blocks};
 use smallvec::SmallVec;
 
 use super::FileState;

@@ -1,13 +1,10 @@
 //! What is cached of files, and whether it is what the source has.
 
-use std::{collections::HashMap, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use forebay_store::{
     ChunkKey, Tier,
-    internal::{
-        copies, is_pinned,
-        parts::{self, Blocks},
-    },
+    parts::{self, Blocks},
 };
 use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize, Serialize};
@@ -101,18 +98,21 @@ impl CachedSource {
                 *counted = *counted | run;
             }
         }
-        Presence { is_pinned: is_pinned(cache, key), validated: asked.map(|at| at.elapsed()), ..presence }
+        Presence { is_pinned: cache.is_pinned(key), validated: asked.map(|at| at.elapsed()), ..presence }
     }
 }
 
 impl SelectedTarget<'_> {
-    /// As [`SelectedTarget::check`], after a verification if one is given. Its bytes count as fetched, and each
-    /// difference as a failure.
-    pub(crate) async fn inspect<T>(
+    /// Totals how much is cached, and sends one row for each file to `rows`, if given. Metadata that has expired under
+    /// the policy is fetched again. With `own_stripes_only`, the totals still describe this node's whole cache, and
+    /// `present_bytes` are the cached bytes of its own stripes.
+    ///
+    /// A verification runs first. Its bytes count as fetched, and each difference as a failure.
+    pub async fn check(
         &self,
         progress: &Progress,
         verification: Option<Verification>,
-        rows: Option<(&mpsc::Sender<T>, impl Fn(CheckedFile) -> T)>,
+        rows: Option<&mpsc::Sender<CheckedFile>>,
     ) {
         let mut walk = self.walk();
         while let Some(step) = walk.next().await {
@@ -136,9 +136,9 @@ impl SelectedTarget<'_> {
                     totals.ram_bytes += ram_bytes;
                     totals.nvme_bytes += nvme_bytes;
                 });
-                let Some((rows, convert)) = &rows else { continue };
+                let Some(rows) = rows else { continue };
                 let row = FileRow { path: self.display_path(&entry.path), size, ram_bytes, nvme_bytes };
-                if rows.send(convert(CheckedFile { row, version })).await.is_err() {
+                if rows.send(CheckedFile { row, version }).await.is_err() {
                     return;
                 }
             }
@@ -168,7 +168,7 @@ impl SelectedTarget<'_> {
                 );
             }
             progress.update(|totals| totals.fetched_bytes += chunk.length());
-            for (tier, cached) in copies(&source.data.cache, &key).await {
+            for (tier, cached) in source.data.cache.copies(&key).await {
                 if cached != read.data.bytes {
                     let same = cached.iter().zip(&read.data.bytes).take_while(|(one, other)| one == other).count();
                     let (offset, tier) =
@@ -193,4 +193,11 @@ impl SelectedTarget<'_> {
             }
         }
     }
+}
+
+/// What this node has of the stripes that it owns, of files in these exports.
+pub fn own_presence(sources: &[Arc<CachedSource>], files: &[FileVersion]) -> Vec<Presence> {
+    let sources: HashMap<_, _> = sources.iter().map(|source| (source.data.export, source)).collect();
+    let of = |file: &FileVersion| sources.get(&file.export).map(|source| source.own_presence(file));
+    files.iter().map(|file| of(file).unwrap_or_default()).collect()
 }

@@ -14,7 +14,6 @@ pub(super) const DIVISIBLE_MAX: u64 = 64 << 40;
 
 /// The part of a target that a command acts on. The default is all of it.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Selection {
     pub exclusions: Exclusions,
     /// Act only on the stripes that this node owns. The totals of all nodes then add up to those of the target.
@@ -27,7 +26,6 @@ pub struct Selection {
 
 /// Limits on the warming in flight, for one target or several.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct WarmLimits {
     pub(super) jobs: Arc<Semaphore>,
     /// Chunks that are in flight or waiting to be cached.

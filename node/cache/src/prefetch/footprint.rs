@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use forebay_store::internal::parts::BLOCK;
+use forebay_store::parts::BLOCK;
 
 use super::marks::Needs;
 

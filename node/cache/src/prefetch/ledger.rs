@@ -106,7 +106,6 @@ const LABELS: [&str; 9] =
 
 /// Totals of the objects, listings and chunks that were prefetched.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PrefetchTotals {
     pub issued: u64,
     pub used: u64,

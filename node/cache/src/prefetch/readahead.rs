@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use forebay_store::internal::parts::BLOCK;
+use forebay_store::parts::BLOCK;
 
 use super::footprint::Ranges;
 use crate::CHUNK;

@@ -5,9 +5,12 @@ use std::{pin::pin, sync::Arc, time::Instant};
 use async_trait::async_trait;
 use forebay_vfs::{
     Credentials, FileKind, SourceError,
-    internal::{CachingVolume, Client, Confirmation, LockKind, Stateless, StatelessOpen},
     remote::{Health, OpenPin},
-    volume::{EntrySink, ListLimits, Object, Volume, downcast, downcast_arc},
+    volume::{
+        EntrySink, ListLimits, Object, Volume,
+        caching::{CachingVolume, Client, Confirmation, LockKind, Stateless, StatelessOpen},
+        downcast, downcast_arc,
+    },
 };
 
 use super::{CachedVolume, Result};
@@ -25,7 +28,7 @@ impl CachingVolume for CachedVolume {
         Arc::new(Self(self.0.view(client)))
     }
 
-    fn record_wait(&self, wait: forebay_vfs::internal::ServerWait, time: std::time::Duration) {
+    fn record_wait(&self, wait: forebay_vfs::volume::caching::ServerWait, time: std::time::Duration) {
         self.0.context.waits.add(wait.into(), time);
     }
 

@@ -24,6 +24,3 @@ pub use client::{Fetched, Peer, PeerError, PeerOptions};
 pub use latency::Latency;
 pub use metrics::{PeerMetrics, Refused};
 pub use server::{Caller, ChunkProvider, FillNotifier, PeerServerOptions, Provided};
-
-#[doc(hidden)]
-pub use crate::compat::chunks::*;

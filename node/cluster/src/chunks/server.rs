@@ -21,8 +21,6 @@ use super::{
     provider::Shared,
     server_connection::ServerConnection,
 };
-#[doc(hidden)]
-pub use crate::compat::chunks::*;
 use crate::{identity::PeerIdentity, listen::Acceptor};
 
 /// Maximum concurrent handshakes. They cost signatures, and unauthenticated hosts can start them.

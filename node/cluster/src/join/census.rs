@@ -18,7 +18,6 @@ use crate::host::Host;
 
 /// What a machine says about its node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Answer {
     /// It is not a member. The value is a digest of its key.
     New([u8; 16]),
@@ -39,7 +38,6 @@ impl From<Option<JoinReply>> for Answer {
 
 /// A node's means of asking.
 #[derive(Clone)]
-#[non_exhaustive]
 pub struct Census {
     pub(crate) host: Arc<dyn Host>,
     pub(crate) service: Arc<JoinService>,

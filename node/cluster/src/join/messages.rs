@@ -55,7 +55,6 @@ pub(super) enum JoinRequest {
 
 /// What a member says about itself outside Raft.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Sighting {
     pub cluster: [u8; 16],
     /// A digest of the CA's certificate. It identifies the Raft group: a restore creates a new one.

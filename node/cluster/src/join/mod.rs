@@ -14,7 +14,7 @@ mod auth;
 mod census;
 mod client;
 mod files;
-pub(crate) mod internal;
+pub mod inquiry;
 mod joiner;
 mod messages;
 mod search;
@@ -58,7 +58,6 @@ type InstanceId = [u8; 16];
 
 /// The parts of a starting node that work without a quorum.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct Joining {
     /// Set once the join endpoint is served.
     pub census: OnceLock<Census>,

@@ -44,7 +44,6 @@ impl Sighting {
 }
 
 /// A member's knowledge of its cluster that needs no quorum.
-#[non_exhaustive]
 pub struct Search {
     pub(crate) census: Census,
     pub(crate) whereabouts: Arc<Whereabouts>,
@@ -78,8 +77,7 @@ impl Search {
         *self.whereabouts.successor.lock() = Some(node);
     }
 
-    /// Unstable. A node of another Raft group that has reported a quorum since the last call.
-    #[doc(hidden)]
+    /// A node of another Raft group that has reported a quorum since the last call.
     pub fn take_rival(&self) -> Option<Sighting> {
         self.whereabouts.rival.lock().take()
     }

@@ -27,7 +27,7 @@ use super::{
     InstanceId, JOIN_TOKEN, JoinError,
     auth::TokenKey,
     files::{Membership, MembershipFiles},
-    internal::InquiryKey,
+    inquiry::InquiryKey,
     load_authority,
     messages::{FINALISED, JoinEnvelope, JoinReply, JoinRequest, MESSAGE_MAX, ReplyEnvelope},
     whereabouts::Whereabouts,

@@ -11,9 +11,8 @@ use std::{
 
 use forebay_meta::{
     Command,
-    internal::{has_announced_stop, may_stop},
     state::{Feature, Home, NodeState},
-    voters,
+    voters::{self, may_stop},
 };
 use tokio::time::{sleep, timeout};
 
@@ -32,7 +31,7 @@ const QUARANTINE_TIMEOUT: Duration = Duration::from_secs(30);
 impl Cluster {
     /// Makes the coming drain a stop, after which this node returns with its data directory. Returns `false` while the
     /// upgrade is not finalised.
-    pub(crate) fn declare_stop(&self) -> bool {
+    pub fn declare_stop(&self) -> bool {
         let is_supported = self.plane.read(|state| state.supports(Feature::Stops));
         if !is_supported {
             tracing::warn!("persistent_disks has no effect until the upgrade is finalised");
@@ -62,9 +61,9 @@ impl Cluster {
     }
 
     /// Leaves the ring gracefully, so that the new file owners need not wait for this node's lease to expire, and waits
-    /// until the quorum does not need this node. If all nodes drain, the leader waits for the others. `until_in_use`
-    /// waits until this node uses the ring of an epoch, or a later one.
-    pub(crate) async fn leave_ring<F: Future>(&self, until_in_use: impl FnOnce(u64) -> F) {
+    /// until the quorum does not need this node. If all nodes drain, the leader waits for the others. `ring_epochs`
+    /// has the epoch of the ring that this node uses.
+    pub async fn leave(&self, mut ring_epochs: tokio::sync::watch::Receiver<u64>) {
         self.serving_tx.send_replace(false);
         self.join_service.is_draining.store(true, Ordering::Relaxed);
         let since_ms = self.plane.read(|state| state.now_ms);
@@ -79,7 +78,7 @@ impl Cluster {
             };
             let mut views = self.view.clone();
             let epoch = views.wait_for(has_left).await.ok().and_then(|view| Some(view.as_ref()?.ring.epoch));
-            until_in_use(epoch.unwrap_or_default()).await;
+            let _ = ring_epochs.wait_for(|current| *current >= epoch.unwrap_or_default()).await;
             sleep(HEARTBEAT).await;
         };
         if timeout(LEAVE_TIMEOUT, drain).await.is_err() {
@@ -99,7 +98,7 @@ impl Cluster {
     async fn until_vote_is_handed_over(&self) {
         while matches!(timeout(LEAVE_TIMEOUT, self.plane.catch_up()).await, Ok(Ok(()))) {
             let group = group_view(&self.plane.group().status());
-            if self.plane.read(|state| may_stop(state, &group, self.me)) {
+            if self.plane.read(|state| may_stop(&state.nodes, &group, self.me)) {
                 return;
             }
             sleep(HEARTBEAT_RETRY).await;
@@ -129,7 +128,7 @@ impl Cluster {
 
     /// Runs `work`, and returns to the draining state whenever the lease has lapsed, since peers do not connect to a lost
     /// node. `None`: a quarantine prevents that.
-    pub(crate) async fn while_draining<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+    pub async fn while_draining<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let (mut work, mut welcome_at) = (pin!(work), Instant::now());
         while welcome_at.elapsed() < QUARANTINE_TIMEOUT {
             // The work pauses below, so that its end cannot leave the node serving.
@@ -160,7 +159,7 @@ impl Cluster {
         let command = Command::SetNodeState { node: self.me, epoch: self.epoch, state };
         let set = async {
             // The leader takes a draining voter that has not announced a stop for one that leaves.
-            if self.is_stopping() && !self.plane.read(|state| has_announced_stop(state, self.me)) {
+            if self.is_stopping() && !self.plane.read(|state| state.nodes.has_announced_stop(self.me)) {
                 propose(&self.plane, self.announcement()).await;
             }
             // Leadership moves while nodes drain, which can fail a proposal.

@@ -165,7 +165,7 @@ impl Cluster {
         self.vitals.verdict().quarantined.into_iter().map(|(node, fault)| (node, fault.to_string())).collect()
     }
 
-    /// Unstable. Whether a node is in quarantine because it cannot reach a file server.
+    /// Whether a node is in quarantine because it cannot reach a file server.
     pub fn is_cut_from_source(&self, node: NodeId) -> bool {
         matches!(self.vitals.verdict().quarantined.get(&node), Some(quarantine::Fault::Server(_)))
     }

@@ -57,7 +57,7 @@ impl Cluster {
 
     /// Records this node's NVMe stores, whose stripes it gets if it has not served yet. Does nothing and returns `false`
     /// during an upgrade.
-    pub(crate) async fn set_stores(&self, stores: Vec<u64>) -> bool {
+    pub async fn set_stores(&self, stores: Vec<u64>) -> bool {
         let is_supported = self.plane.read(|state| state.supports(Feature::RingTokens));
         if is_supported {
             propose(&self.plane, Command::SetStores { node: self.me, stores }).await;
@@ -93,7 +93,6 @@ impl Cluster {
     }
 
     /// As [`Cluster::start_observed`], on any host. Not part of the stable interface.
-    #[doc(hidden)]
     pub async fn start_on(
         host: Arc<dyn Host>,
         options: NodeOptions,

@@ -41,7 +41,7 @@ pub trait FileServers: Send + Sync + 'static {
     /// is probed only if `insists`.
     async fn answers(&self, name: &str, insists: bool) -> Option<bool>;
 
-    /// Unstable. The time since the last call to a server began, checks of its health aside. `None`: it has had none.
+    /// The time since the last call to a server began, checks of its health aside. `None`: it has had none.
     fn idle_for(&self, _name: &str) -> Option<Duration> {
         Some(Duration::ZERO)
     }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use forebay_meta::{
-    raft::{Group, Peer, Status, internal::until},
+    raft::{Group, Peer, Status},
     state::{NodeId, State},
     voters::{self, GroupView, Step, VoterPolicy},
 };
@@ -98,7 +98,7 @@ impl Leader {
     /// Whether a majority of `voters`, and all new ones, store the log up to its end in `before`. A change to voters
     /// that have just died could never be committed or withdrawn.
     async fn have_acknowledged(&self, voters: &BTreeSet<NodeId>, before: &Status) -> bool {
-        let acknowledged = until(self.metadata.group(), |Status { matched, .. }| {
+        let acknowledged = self.metadata.group().until(|Status { matched, .. }| {
             let lags = |id: &&NodeId| **id != self.me && matched.get(&id.0).is_none_or(|at| *at < before.last);
             let lagging: Vec<_> = voters.iter().filter(lags).collect();
             2 * lagging.len() < voters.len() && lagging.iter().all(|id| before.voters.contains(&id.0))
@@ -143,7 +143,7 @@ pub(super) async fn transfer_leadership(group: &Group<State>, may_lead: MayLead<
             tracing::info!(%error, "leadership transfer failed");
             return false;
         }
-        until(group, |status| !status.leads).await;
+        group.until(|status| !status.leads).await;
         tracing::info!(to = next, "leadership transferred");
         true
     };

@@ -16,13 +16,14 @@ use std::{
 };
 
 use anyhow::Context as _;
+use forebay_admin::live::view::LiveView;
 use ratatui::{
     DefaultTerminal,
     crossterm::event::{self, Event, KeyCode, KeyEventKind, KeyModifiers},
 };
 use tokio::signal::unix::SignalKind;
 
-use self::screen::{Pane, State, View};
+use self::screen::{Pane, State};
 use super::node::Node;
 
 const EXAMPLES: &str = "\
@@ -56,7 +57,7 @@ pub struct Arguments {
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     if arguments.once {
         let view = fetch_view(&arguments.node)?;
-        print!("{}", text::plain(&view.rest));
+        print!("{}", text::plain(&view));
         for (pane, table) in Pane::ALL.into_iter().filter_map(|pane| Some((pane, pane.ranking(&view)?))) {
             if table.lines().count() > 1 {
                 print!("\n{}\n{table}", pane.name());
@@ -76,12 +77,12 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     Screen(ratatui::try_init()?).show(State::new(first), &updates, &should_quit)
 }
 
-fn fetch_view(node: &Node) -> anyhow::Result<View> {
+fn fetch_view(node: &Node) -> anyhow::Result<LiveView> {
     serde_json::from_str(&node.get("/v1/live", TIMEOUT_SECONDS)?).context("cannot decode the node's response")
 }
 
 /// Polls in a thread until the receiver is dropped.
-fn spawn_poller(node: Node) -> Receiver<anyhow::Result<View>> {
+fn spawn_poller(node: Node) -> Receiver<anyhow::Result<LiveView>> {
     let (sender, updates) = mpsc::sync_channel(1);
     std::thread::spawn(move || {
         loop {
@@ -108,7 +109,7 @@ impl Screen {
     fn show(
         mut self,
         mut state: State,
-        updates: &Receiver<anyhow::Result<View>>,
+        updates: &Receiver<anyhow::Result<LiveView>>,
         should_quit: &AtomicBool,
     ) -> anyhow::Result<()> {
         while !should_quit.load(Ordering::Relaxed) {
@@ -148,7 +149,7 @@ mod tests {
 
     #[test]
     fn keys_select_panes_scroll_pause_and_quit() {
-        let mut state = State::new(View::default());
+        let mut state = State::new(LiveView::default());
         let none = KeyModifiers::NONE;
         for (key, pane) in [
             (KeyCode::Char('3'), Pane::Sources),

@@ -2,10 +2,7 @@
 
 use std::time::Instant;
 
-use forebay_admin::live::{
-    WithClients,
-    view::{History, LiveView},
-};
+use forebay_admin::live::view::{History, LiveView};
 use ratatui::{
     Frame,
     buffer::Buffer,
@@ -27,8 +24,6 @@ const WIDE: u16 = 140;
 const CHART_MIN: u16 = 4;
 const CHART_MAX: u16 = 12;
 const BLOCKS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
-
-pub type View = WithClients<LiveView>;
 
 /// A list in the lower part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,7 +71,7 @@ impl Pane {
     }
 
     /// The table of a pane that ranks by activity.
-    pub fn ranking(self, view: &View) -> Option<String> {
+    pub fn ranking(self, view: &LiveView) -> Option<String> {
         match self {
             Self::Clients => Some(render_clients(&view.clients)),
             Self::Users => Some(render_ranking("USER", &view.busiest.users)),
@@ -86,15 +81,15 @@ impl Pane {
         }
     }
 
-    fn lines(self, view: &View) -> Vec<Line<'static>> {
+    fn lines(self, view: &LiveView) -> Vec<Line<'static>> {
         let styled = |(index, line): (usize, &str)| {
             if index == 0 { Line::from(line.to_owned()).dim() } else { line.to_owned().into() }
         };
         match self {
-            Self::Slowest => text::slowest(&view.rest),
-            Self::Events => text::events(&view.rest),
-            Self::Sources => text::sources(&view.rest),
-            Self::Exports => text::exports(&view.rest),
+            Self::Slowest => text::slowest(&view),
+            Self::Events => text::events(&view),
+            Self::Sources => text::sources(&view),
+            Self::Exports => text::exports(&view),
             _ => self.ranking(view).unwrap_or_default().lines().enumerate().map(styled).collect(),
         }
     }
@@ -102,7 +97,7 @@ impl Pane {
 
 #[derive(Debug)]
 pub struct State {
-    view: View,
+    view: LiveView,
     updated: Instant,
     failed: Option<String>,
     /// The selected list, which is the only one shown on a small screen.
@@ -115,12 +110,12 @@ pub struct State {
 
 impl State {
     /// Creates the state from the first response.
-    pub fn new(view: View) -> Self {
+    pub fn new(view: LiveView) -> Self {
         Self { view, updated: Instant::now(), failed: None, pane: Pane::Slowest, scroll: 0, is_paused: false }
     }
 
     /// Records a response or an error. After an error, the previous data stays visible.
-    pub fn update(&mut self, response: anyhow::Result<View>) {
+    pub fn update(&mut self, response: anyhow::Result<LiveView>) {
         if self.is_paused {
             return;
         }
@@ -141,7 +136,7 @@ impl State {
                 let age = self.updated.elapsed().as_secs();
                 vec![Line::from(format!("{reason} Showing data from {age} s ago.")).fg(Color::Red).bold()]
             }
-            None => text::problems(&self.view.rest),
+            None => text::problems(&self.view),
         }
     }
 }
@@ -149,7 +144,7 @@ impl State {
 pub fn draw(frame: &mut Frame<'_>, state: &mut State) {
     let area = frame.area();
     let is_wide = area.width >= WIDE;
-    let nodes = text::nodes(&state.view.rest, is_wide);
+    let nodes = text::nodes(&state.view, is_wide);
     let mut problems = state.problems();
     let more = problems.len().saturating_sub(1);
     problems.truncate(1);
@@ -169,8 +164,8 @@ pub fn draw(frame: &mut Frame<'_>, state: &mut State) {
         Constraint::Length(1),
     ])
     .areas(area);
-    let title = Line::from(text::title(&state.view.rest)).bold();
-    let top = [title].into_iter().chain(problems).chain([text::sums(&state.view.rest, is_wide)]);
+    let title = Line::from(text::title(&state.view)).bold();
+    let top = [title].into_iter().chain(problems).chain([text::sums(&state.view, is_wide)]);
     frame.render_widget(Paragraph::new(top.collect::<Vec<_>>()), head);
     let hidden = nodes.len().saturating_sub(usize::from(nodes_height));
     let mut shown: Vec<_> = nodes.into_iter().take(usize::from(nodes_height)).collect();
@@ -178,8 +173,8 @@ pub fn draw(frame: &mut Frame<'_>, state: &mut State) {
         *last = Line::from(format!("and {} more nodes", hidden + 1)).dim();
     }
     frame.render_widget(Paragraph::new(shown), node_table);
-    draw_chart(frame.buffer_mut(), chart, &state.view.rest.history);
-    frame.render_widget(text::legend(&state.view.rest), legend);
+    draw_chart(frame.buffer_mut(), chart, &state.view.history);
+    frame.render_widget(text::legend(&state.view), legend);
     if area.width >= LARGE.0 && area.height >= LARGE.1 {
         let halves = Layout::vertical([Constraint::Fill(1); 2]).split(lists);
         for (half, panes) in halves.iter().zip(Pane::ALL[state.pane as usize / 4 * 4..].chunks(2)) {
@@ -277,7 +272,7 @@ mod tests {
 
     #[test]
     fn all_essentials_fit_in_80_by_24() {
-        let mut state = State::new(View { rest: farm(), ..View::default() });
+        let mut state = State::new(farm());
         let screen = drawn(80, 24, &mut state);
         for part in [
             "farm  2 nodes serving",
@@ -310,7 +305,7 @@ mod tests {
         let mut many = farm();
         many.nodes = (0..200).map(|node| forebay_admin::live::view::NodeRow { node, ..Default::default() }).collect();
         for view in [LiveView::default(), farm(), many] {
-            let mut state = State::new(View { rest: view, ..View::default() });
+            let mut state = State::new(view);
             state.scroll = 99;
             for (width, height) in [(1, 1), (20, 5), (80, 24), (300, 100)] {
                 drawn(width, height, &mut state);

@@ -13,8 +13,8 @@ use std::{
 
 use anyhow::Context as _;
 use forebay_admin::trace::TraceLine;
-use forebay_server::internal::{CallFilter, CallRecord, ClientPattern};
-use forebay_telemetry::{internal::decode_path, text::escape};
+use forebay_server::calls::record::{CallFilter, CallRecord, ClientPattern};
+use forebay_telemetry::{path_text::decode_path, text::escape};
 use forebay_vfs::units;
 use tokio::signal::unix::SignalKind;
 

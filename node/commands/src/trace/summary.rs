@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use forebay_server::internal::CallRecord;
+use forebay_server::calls::record::CallRecord;
 
 use crate::table;
 

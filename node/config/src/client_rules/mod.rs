@@ -109,14 +109,14 @@ impl ClientRules {
     /// The options of the export as a whole. It admits all the networks, and is writable if it is so for one.
     pub(crate) fn onto(&self, options: ExportOptions) -> ExportOptions {
         let clients = self.0.iter().map(|rule| rule.network).collect::<Option<_>>().unwrap_or_default();
-        ExportOptions { clients, ..self.common().onto(options) }
+        ExportOptions { clients, is_secure: self.is_any_secure(), ..self.common().onto(options) }
     }
 
-    /// `options` for the clients of each rule, and whether they need a reserved port.
-    pub(crate) fn each_onto(&self, options: &ExportOptions) -> impl Iterator<Item = (ExportOptions, bool)> {
+    /// `options` for the clients of each rule.
+    pub(crate) fn each_onto(&self, options: &ExportOptions) -> impl Iterator<Item = ExportOptions> {
         self.0.iter().map(|Rule { network, access }| {
             let own = ExportOptions { clients: network.iter().copied().collect(), ..options.clone() };
-            (access.onto(own), access.is_secure())
+            ExportOptions { is_secure: access.is_secure(), ..access.onto(own) }
         })
     }
 

@@ -13,7 +13,7 @@ fn export(options: &str) -> ExportSettings {
 /// What a client gets, such as `rw root`.
 fn access(export: &ExportSettings, client: &str) -> String {
     let (address, rules) = (client.parse().unwrap(), export.rules());
-    let Some((rule, _)) = rules.iter().find(|(rule, _)| rule.deny_reason(address, None).is_none()) else {
+    let Some(rule) = rules.iter().find(|rule| rule.deny_reason(address, None).is_none()) else {
         return "none".into();
     };
     let root = rule.squash == Squash::None || rule.anonymous_uid == 0;
@@ -215,10 +215,9 @@ impl Rights {
 
     fn of(export: &ExportSettings, client: &str) -> Option<Self> {
         let rules = export.rules();
-        let (rule, guards) =
-            rules.iter().find(|(rule, _)| rule.deny_reason(client.parse().unwrap(), None).is_none())?;
+        let rule = rules.iter().find(|rule| rule.deny_reason(client.parse().unwrap(), None).is_none())?;
         let (keeps_root, keeps_users) = (rule.squash == Squash::None, rule.squash != Squash::All);
-        Some(Self { writes: !rule.read_only, keeps_root, keeps_users, any_port: !guards.is_secure })
+        Some(Self { writes: !rule.read_only, keeps_root, keeps_users, any_port: !rule.is_secure })
     }
 }
 

@@ -140,7 +140,7 @@ impl Probe {
                         reserved_port,
                         ..options
                     };
-                    let connection = Nfs4Connection::open(options, ids.clone(), counters.clone());
+                    let connection = Nfs4Connection::open(options, ids.clone(), counters.clone(), None);
                     Client::Nfs4(Nfs4Source::on(connection, &server.path, counters.clone()))
                 }
             };

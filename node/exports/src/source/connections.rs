@@ -13,8 +13,8 @@ use forebay_meta::{
     state::{Feature, NodeId},
 };
 use forebay_sources::{
+    Member,
     counters::SourceCounters,
-    internal::{self, Member},
     nfs3::{Nfs3Connection, Nfs3Options, Nfs3Source, export_list},
     nfs4::{Nfs4Connection, Nfs4Options, Nfs4Source, fence::fence},
 };
@@ -156,7 +156,7 @@ impl Connections {
             all.retain(|_, connection| connection.strong_count() > 0);
             let connection = all.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
                 let position = self.fleet(server).map(|(_, me)| me.0);
-                internal::open_nfs3(
+                Nfs3Connection::open(
                     Nfs3Options { encrypts, ..nfs3_options(server, options) },
                     counters.clone(),
                     position,
@@ -180,7 +180,7 @@ impl Connections {
                 position: node.0,
                 log: Arc::new(StoredHead { metadata: metadata.clone(), node, owner: options.owner.clone() }),
             });
-            let connection = internal::open_nfs4(options, (self.client.ids.clone(), counters.clone()), member);
+            let connection = Nfs4Connection::open(options, self.client.ids.clone(), counters.clone(), member);
             all.push(Nfs4Entry { key, connection: Arc::downgrade(&connection), index, closed: connection.closed() });
             connection
         });
@@ -253,9 +253,8 @@ impl Connections {
         // Only nodes that have started before cluster version 2 have a session for each export.
         match (sole, used.filter(|used| !used.is_empty() || scope != Scope::of_server(server))) {
             (Some(connection), _) => connection.fence(options, &owners, counters).await?,
-            (None, Some(used)) => internal::fence_at(options, &owners, counters, &used).await?,
             // A node without a record has had no session, or has opened it before cluster version 4.
-            (None, None) => fence(options, &owners, counters).await?,
+            (None, used) => fence(options, &owners, counters, used.as_deref()).await?,
         }
         *last = Some(began);
         Ok(())
@@ -267,10 +266,10 @@ impl Connections {
     }
 
     /// Ends the connections to NFSv4 servers of a standalone node, and leaves its opens there to the next process.
-    pub(super) async fn leave_opens(&self, held: &forebay_server::internal::HeldFiles) {
+    pub(super) async fn leave_opens(&self, held: &forebay_server::HeldFiles) {
         let all = self.to_nfs4();
         let Some(succession) = self.client.succession.as_ref().filter(|_| !all.is_empty()) else { return };
-        let ended = futures_util::future::join_all(all.iter().map(|it| forebay_sources::internal::detach(it))).await;
+        let ended = futures_util::future::join_all(all.iter().map(|it| it.detach())).await;
         // A session that remains could execute a late mutation. Only the same client owner fences it at once.
         let passed = if ended.contains(&false) {
             Err(std::io::Error::other("a source has not ended its session"))

@@ -4,10 +4,10 @@ use std::{collections::HashMap, time::Duration};
 
 use async_trait::async_trait;
 use forebay_meta::{
-    Command, MetadataStore, internal as stored,
-    state::{NodeId, State},
+    Command, MetadataStore,
+    state::{self as stored, NodeId, State},
 };
-use forebay_sources::internal::{Head, HeadLog};
+use forebay_sources::{Head, HeadLog};
 use parking_lot::Mutex;
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -23,7 +23,7 @@ pub(super) struct StoredHead {
 }
 
 fn head_of(state: &State, node: NodeId, owner: &str) -> Option<Head> {
-    let stored::Head { address, server, lease_seconds } = stored::head(state, node, owner)?;
+    let stored::Head { address, server, lease_seconds } = state.nodes.head(node, owner)?;
     Some(Head { address, server, lease: Duration::from_secs(lease_seconds.into()) })
 }
 

@@ -15,8 +15,8 @@ mod root_check;
 use std::{any::Any, sync::Arc};
 
 use forebay_cache::{CachedSource, CachedVolume};
-pub use forebay_sources::internal::unattended;
 use forebay_sources::local::{LocalSource, LocalVolume};
+pub use forebay_sources::metered::unattended;
 use forebay_vfs::volume::Volume;
 
 /// An export's source. Clones share it.

@@ -24,7 +24,6 @@ use forebay_server::server::fencing;
 use forebay_sources::{
     budget::{Budget, BudgetMode},
     counters::SourceCounters,
-    internal::is_settling,
     metered::{MeteredSource, REFERRALS_MAX},
 };
 use forebay_store::{Cache, OpenError};
@@ -93,22 +92,22 @@ impl forebay_server::files::OutageLimit for Outage {
 }
 
 impl NetworkSource {
-    /// Unstable. The URL without its path.
+    /// The URL without its path.
     pub fn server(&self) -> &str {
         self.url.match_indices('/').nth(2).map_or(&self.url[..], |(end, _)| &self.url[..end])
     }
 
-    /// Unstable. Whether the source is down, and has had the time to connect or has failed to.
+    /// Whether the source is down, and has had the time to connect or has failed to.
     pub fn is_overdue(&self) -> bool {
         !self.counters.is_up() && (self.added.elapsed() > CONNECT_GRACE || self.counters.connect_error().is_some())
     }
 
-    /// Unstable. The error of the last check of the export's root.
+    /// The error of the last check of the export's root.
     pub fn root_error(&self) -> Option<SourceError> {
         self.root_check.error()
     }
 
-    /// Unstable. Waits until [`NetworkSource::root_error`] is recent. A derived export is not checked.
+    /// Waits until [`NetworkSource::root_error`] is recent. A derived export is not checked.
     pub async fn check_root(&self) {
         if !self.is_derived {
             self.root_check.refresh().await;
@@ -125,7 +124,6 @@ impl NetworkSource {
         Some(source)
     }
 
-    /// Unstable.
     /// The mode and the configured balance of a budget that limits the rate, and whether it belongs to the cluster.
     pub fn limiting_budget(&self) -> Option<(BudgetMode, Option<u64>, bool)> {
         let options = &self.settings.lock().remote;
@@ -142,7 +140,7 @@ impl NetworkSource {
         *self.outage.limit.write() = options.fail_after;
         self.cached.set_prefetching(options.is_prefetching);
         self.cached.set_fetching_written(options.fetches_written);
-        forebay_cache::internal::set_sole_writer(&self.cached, options.is_sole_writer);
+        self.cached.set_sole_writer(options.is_sole_writer);
     }
 }
 
@@ -178,7 +176,6 @@ pub struct RemoteSources {
 }
 
 impl RemoteSources {
-    /// Unstable.
     /// Opens the cache, if an export needs one or the node is in a cluster. If the NVMe store is unusable, logs an
     /// error and caches only in RAM.
     ///
@@ -212,17 +209,15 @@ impl RemoteSources {
         })
     }
 
-    /// Unstable. Why the configured NVMe store could not be opened.
+    /// Why the configured NVMe store could not be opened.
     pub fn store_error(&self) -> Option<&str> {
         self.store_error.as_deref()
     }
 
-    /// Unstable. See [`forebay_store::internal::store_ids`].
     pub fn store_ids(&self) -> Vec<u64> {
-        self.cache.as_deref().map(forebay_store::internal::store_ids).unwrap_or_default()
+        self.cache.as_deref().map(forebay_store::Cache::store_ids).unwrap_or_default()
     }
 
-    /// Unstable.
     pub async fn check_roots(&self) {
         let sources = self.sources();
         futures_util::future::join_all(sources.iter().filter(|it| it.counters.is_up()).map(|it| it.check_root())).await;
@@ -233,7 +228,6 @@ impl RemoteSources {
         self.cluster.as_ref().map(|cluster| &cluster.coherence)
     }
 
-    /// Unstable.
     pub fn id_map(&self) -> &Arc<IdMap> {
         &self.connections.client.ids
     }
@@ -262,7 +256,7 @@ impl RemoteSources {
                 if let Some(metadata) = self.connections.client.metadata.clone() {
                     let has_parts =
                         move || metadata.read(|state| state.supports(forebay_meta::state::Feature::ChunkParts));
-                    forebay_cache::internal::fetch_parts_while(&context, has_parts);
+                    context.fetch_parts_while(has_parts);
                 }
                 CachedSource::clustered(name, context, cache.clone(), cached, seed)
             }
@@ -342,7 +336,7 @@ impl RemoteSources {
                 cache.set_quota(export_number(&source.export), None);
                 cache.unpin_export(export_number(&source.export)).await;
             }
-            let (idle, metered) = (forebay_cache::internal::until_dropped(&source.cached), source.metered.clone());
+            let (idle, metered) = (source.cached.until_dropped(), source.metered.clone());
             drop(source);
             tokio::select! {
                 _ = tokio::time::timeout(RETIRE_TIMEOUT, idle) => {}
@@ -451,7 +445,7 @@ impl RemoteSources {
         self.sources.read().clone()
     }
 
-    /// Unstable. The bytes that all cached exports have served.
+    /// The bytes that all cached exports have served.
     pub fn served(&self) -> forebay_cache::tiers::Tiers<u64> {
         self.sources.read().iter().fold(Default::default(), |sum, source| source.cached.counters().served().plus(sum))
     }
@@ -465,7 +459,7 @@ impl RemoteSources {
         self.render_where(|_| true)
     }
 
-    /// Unstable. As [`RemoteSources::render`], for some sources.
+    /// As [`RemoteSources::render`], for some sources.
     pub fn render_where(&self, is_shown: impl Fn(&NetworkSource) -> bool) -> String {
         if let Some(cache) = &self.cache {
             cache.stats();
@@ -493,7 +487,6 @@ impl RemoteSources {
         }
     }
 
-    /// Unstable.
     /// Fences this node before it departs. Otherwise all survivors would compete to do so, while their mutations wait.
     pub async fn fence_self(&self, deadline: tokio::time::Instant) {
         let deadline = deadline.min(tokio::time::Instant::now() + CLOSE_TIMEOUT);
@@ -502,13 +495,12 @@ impl RemoteSources {
         }
     }
 
-    /// Unstable.
     pub fn succession(&self) -> Option<&Succession> {
         self.connections.client.succession.as_ref()
     }
 
-    /// Unstable. See [`super::restart`]. It does nothing in a cluster.
-    pub async fn leave_opens(&self, held: &forebay_server::internal::HeldFiles) {
+    /// See [`super::restart`]. It does nothing in a cluster.
+    pub async fn leave_opens(&self, held: &forebay_server::HeldFiles) {
         self.connections.leave_opens(held).await;
     }
 
@@ -524,7 +516,7 @@ impl RemoteSources {
         self.sources().into_iter().filter_map(settings).collect()
     }
 
-    /// Unstable. Fences `node`, or else a standalone node's predecessor, at the source of an export.
+    /// Fences `node`, or else a standalone node's predecessor, at the source of an export.
     pub async fn fence_at(&self, export: &str, node: Option<NodeId>) -> Result<(), SourceError> {
         let Some(source) = self.source(export) else { return Ok(()) };
         if !matches!(*source.address.lock(), SourceConfig::Nfs4(_)) {
@@ -539,9 +531,8 @@ impl RemoteSources {
         let fence = |scope| self.connections.fence(&server, scope, &options, node, &source.counters);
         // Only a process that has started at cluster version 1 has a session for each export.
         let member = self.connections.client.metadata.as_ref().zip(node);
-        let is_recent = member.is_some_and(|(metadata, node)| {
-            !metadata.read(|state| forebay_meta::internal::predates_upgrade(state, node))
-        });
+        let is_recent =
+            member.is_some_and(|(metadata, node)| !metadata.read(|state| state.nodes.predates_upgrade(node)));
         let own_session = async {
             if source.is_derived || is_recent { Ok(()) } else { fence(Scope::of_export(export, &source.url)).await }
         };
@@ -576,6 +567,6 @@ impl fencing::Sources for RemoteSources {
 
     fn is_connected(&self, export: &str) -> bool {
         self.source(export)
-            .is_some_and(|source| source.metered.health() == Health::Up && !is_settling(&source.counters))
+            .is_some_and(|source| source.metered.health() == Health::Up && !source.counters.is_settling())
     }
 }

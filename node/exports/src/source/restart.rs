@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use forebay_server::internal::HeldFiles;
+use forebay_server::HeldFiles;
 
 /// The file in the data directory with the client owner to use and the held files. It is absent until a process has left
 /// opens.

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use forebay_sources::{internal::unattended, metered::MeteredSource};
+use forebay_sources::metered::{MeteredSource, unattended};
 use forebay_vfs::{
     SourceError,
     remote::{RemoteSource as _, RequestContext},

@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use forebay_meta::internal::BackupPlace;
+use forebay_meta::state::BackupPlace;
 use serde::{Deserialize, Serialize};
 
 use super::{

@@ -6,7 +6,7 @@
 use std::{io, path::PathBuf, sync::Arc};
 
 use forebay_cache::CachedSource;
-use forebay_meta::internal::BackupPlace;
+use forebay_meta::state::BackupPlace;
 
 use super::{
     HIDDEN,

@@ -3,12 +3,11 @@
 use std::{fmt::Display, io};
 
 use bytes::Bytes;
-use forebay_cluster::internal::InquiryKey;
+use forebay_cluster::join::inquiry::InquiryKey;
 use forebay_meta::{
     State,
     backup::{StoreRestoreError, facts_of},
-    internal::{RecoveryRecord, recovery_record},
-    state::Feature,
+    state::{Feature, RecoveryRecord},
 };
 use forebay_proto::limits::IO_MAX;
 use serde::{Deserialize, Serialize};
@@ -53,7 +52,7 @@ impl Facts {
     }
 
     pub(crate) fn record_of(state: &State) -> Option<RecoveryRecord> {
-        state.supports(Feature::RecoveryRecord).then(|| recovery_record(state).clone())
+        state.supports(Feature::RecoveryRecord).then(|| state.exports.recovery.clone())
     }
 
     pub(crate) fn of_chunks(next: impl FnMut() -> io::Result<Option<Bytes>>) -> Result<Self, StoreRestoreError> {

@@ -7,7 +7,7 @@
 use std::io;
 
 use forebay_cluster::join::Membership;
-use forebay_meta::internal::BackupPlace;
+use forebay_meta::state::BackupPlace;
 use serde::{Deserialize, Serialize};
 
 use super::{

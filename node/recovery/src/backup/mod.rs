@@ -18,7 +18,7 @@ use std::{fmt, path::Path};
 use forebay_cluster::join;
 
 /// The directory in an export's root that holds the backups.
-pub const HIDDEN: &str = forebay_vfs::internal::HIDDEN_DIRECTORY;
+pub const HIDDEN: &str = forebay_vfs::volume::HIDDEN_DIRECTORY;
 /// Secrets that backups omit. A restored cluster generates or is given new ones.
 pub const OMITTED_SECRETS: &[&str] = &[join::AUTHORITY_CERTIFICATE, join::AUTHORITY_KEY, join::JOIN_TOKEN];
 /// The environment variable with the recovery key, used if no file is given.

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, io, path::PathBuf, sync::Arc};
 
-use forebay_meta::internal::BackupPlace;
+use forebay_meta::state::BackupPlace;
 use forebay_vfs::remote::RemoteSource;
 use parking_lot::Mutex;
 

@@ -73,7 +73,7 @@ pub fn restore(
 }
 
 /// As [`restore`], on any kind of disk.
-pub(crate) fn restore_on(
+pub fn restore_on(
     (data_dir, seed): (&Path, backup::Seed),
     name: Option<&str>,
     reclaim: Duration,
@@ -135,9 +135,9 @@ pub(crate) fn build<R: Read>(
 }
 
 /// Reads a backup to its end, and checks it as a restore would.
-pub(crate) fn check(backup: impl Read, key: &RecoveryKey) -> Result<(Header, RestoreSummary), RestoreError> {
+pub fn check(backup: impl Read, key: &RecoveryKey) -> Result<(Header, RestoreSummary), RestoreError> {
     let mut decryptor = Decryptor::open(backup, key)?;
-    let summary = with_chunks(&mut decryptor, |next| Ok(forebay_meta::internal::check_backup(next)?))?;
+    let summary = with_chunks(&mut decryptor, |next| Ok(forebay_meta::backup::check(next)?))?;
     Ok((decryptor.header().clone(), summary))
 }
 

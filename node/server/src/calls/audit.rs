@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use forebay_telemetry::{internal::AUDIT_TARGET, metrics::Count};
+use forebay_telemetry::{metrics::Count, trace::log::AUDIT_TARGET};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 

@@ -4,7 +4,7 @@
 
 mod audit;
 pub(crate) mod lock_waits;
-pub(crate) mod record;
+pub mod record;
 pub(crate) mod subject;
 
 use std::{

@@ -22,7 +22,7 @@ pub struct CallRecord {
     pub uid: Option<u32>,
     pub operation: String,
     pub export: String,
-    /// See [`forebay_telemetry::internal::encode_path`].
+    /// See [`forebay_telemetry::path_text::encode_path`].
     pub path: Option<String>,
     /// Otherwise `…` stands for names in `path`.
     pub is_path_known: bool,

@@ -11,7 +11,7 @@ use forebay_proto::{
         ops::open::{OpenClaim, OpenHow},
     },
 };
-use forebay_telemetry::internal::Notes;
+use forebay_telemetry::trace::notes::Notes;
 
 use crate::files::ExportObject;
 

@@ -16,8 +16,6 @@ use forebay_proto::{
 use forebay_vfs::{FileAttributes, FileKind, ObjectId, SetAttributes, SetTime, SpaceAttributes, Time};
 
 use super::{Caller, ExportObject, Namespace, Node, names::NAME_MAX, tree::PseudoDirectory};
-#[doc(hidden)]
-pub use crate::compat::attributes::*;
 
 /// The attributes that GETATTR can return.
 pub const READABLE: Bitmap = Bitmap::of(&[

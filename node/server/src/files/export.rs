@@ -9,19 +9,20 @@ use std::{
 };
 
 use forebay_proto::{nfs4::Status, rpc};
-use forebay_vfs::{Credentials, internal::Client, volume::Volume};
+use forebay_vfs::{
+    Credentials,
+    volume::{Volume, caching::Client},
+};
 use ipnet::IpNet;
 
-use super::{internal::Guards, security::Security};
-#[doc(hidden)]
-pub use crate::compat::export::*;
+use super::security::Security;
 use crate::encryption::TlsIdentity;
 
 /// The conventional ID of `nobody`.
 pub const ANONYMOUS: u32 = 65_534;
 
 /// The directory in an export's root that holds backups of the metadata store. It is hidden from clients.
-pub const HIDDEN_DIRECTORY: &[u8] = forebay_vfs::internal::HIDDEN_DIRECTORY.as_bytes();
+pub const HIDDEN_DIRECTORY: &[u8] = forebay_vfs::volume::HIDDEN_DIRECTORY.as_bytes();
 
 /// Which users are mapped to the anonymous user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -91,6 +92,12 @@ pub struct ExportOptions {
     pub encrypted: bool,
     /// The client certificate must have one of these names, which may be like `*.farm.example`. Empty means any client.
     pub certificates: Vec<String>,
+    /// Calls without Kerberos must come from a reserved port, which only a client's root can bind.
+    pub is_secure: bool,
+    /// Byte-range locks fail, because they would not exclude those at the source.
+    pub refuses_locks: bool,
+    /// Changes of names, sizes and permissions are logged.
+    pub is_audited: bool,
 }
 
 impl Default for ExportOptions {
@@ -112,6 +119,9 @@ impl Default for ExportOptions {
             clients: Vec::new(),
             encrypted: false,
             certificates: Vec::new(),
+            is_secure: false,
+            refuses_locks: false,
+            is_audited: false,
         }
     }
 }
@@ -200,7 +210,6 @@ pub struct Export {
     pub options: ExportOptions,
     /// Where the files are.
     pub volume: Arc<dyn Volume>,
-    pub(crate) guards: Guards,
     /// A digest of the source's host and port.
     pub(crate) server: u64,
     /// The export as each client network sees it, if they differ. The first that admits a client applies.
@@ -230,7 +239,6 @@ impl Export {
         static NEXT: AtomicU64 = AtomicU64::new(1);
         Self {
             id: ExportId(NEXT.fetch_add(1, Ordering::Relaxed)),
-            guards: Guards::default(),
             server: server_digest(&url),
             variants: Vec::new(),
             name,
@@ -249,7 +257,6 @@ impl Export {
         let (name, url, volume) = (self.name.clone(), self.url.clone(), view(&self.volume, &options));
         Self {
             id: self.id,
-            guards: self.guards,
             server: self.server,
             variants: Vec::new(),
             name,
@@ -282,15 +289,7 @@ impl Export {
     /// Gives client networks options of their own. The first of `rules` whose networks include a client applies.
     #[must_use]
     pub fn with_client_rules(self, rules: Vec<ExportOptions>) -> Self {
-        let guards = self.guards;
-        self.with_guards(guards, rules.into_iter().map(|rule| (rule, guards)))
-    }
-
-    /// Unstable. As [`Export::with_client_rules`], with the guards of the export and of each rule.
-    #[must_use]
-    pub fn with_guards(self, guards: Guards, rules: impl IntoIterator<Item = (ExportOptions, Guards)>) -> Self {
-        let variant = |(options, guards)| Arc::new(Self { guards, ..self.with_options(options) });
-        Self { variants: rules.into_iter().map(variant).collect(), guards, ..self }
+        Self { variants: rules.into_iter().map(|rule| Arc::new(self.with_options(rule))).collect(), ..self }
     }
 
     /// The export with the options that apply to a client.
@@ -324,7 +323,7 @@ impl Export {
 
     /// Fails with PERM, as Linux's server does, if the export is `secure` and any user could have forged the call.
     pub(crate) fn check_port(&self, caller: &Caller, is_reserved: bool) -> Result<(), Status> {
-        if !self.guards.is_secure || is_reserved || matches!(caller.credential, rpc::Credential::Vouched(_)) {
+        if !self.options.is_secure || is_reserved || matches!(caller.credential, rpc::Credential::Vouched(_)) {
             return Ok(());
         }
         if self.may_log_refusal() {
@@ -336,7 +335,7 @@ impl Export {
 
     /// Fails with NOTSUPP, as Linux's re-export does, if the export refuses locks.
     pub(crate) fn lockable(&self) -> Result<(), Status> {
-        if self.guards.refuses_locks { Err(Status::NotSupp) } else { Ok(()) }
+        if self.options.refuses_locks { Err(Status::NotSupp) } else { Ok(()) }
     }
 
     pub fn id(&self) -> ExportId {
@@ -392,7 +391,7 @@ impl Export {
 /// The volume with the freshness that the clients with these options need.
 fn view(volume: &Arc<dyn Volume>, options: &ExportOptions) -> Arc<dyn Volume> {
     let client = if options.read_only { Client::Reader } else { Client::Writer };
-    volume.internal().map_or_else(|| volume.clone(), |cache| cache.view(client))
+    volume.as_cache().map_or_else(|| volume.clone(), |cache| cache.view(client))
 }
 
 /// Collects groups. Each operation of a COMPOUND needs the same list, so the thread's last one is reused.

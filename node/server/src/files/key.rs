@@ -5,9 +5,6 @@ use std::fmt;
 use forebay_vfs::SOURCE_HANDLE_MAX;
 use xxhash_rust::xxh3::xxh3_128;
 
-#[doc(hidden)]
-pub use crate::compat::key::*;
-
 /// A 128-bit digest of a file's fsid index and source handle.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct StateKey(pub u128);

@@ -10,7 +10,6 @@ pub mod handle;
 mod handle_candidates;
 pub mod handle_collector;
 mod handle_table;
-pub(crate) mod internal;
 pub mod key;
 mod mount_points;
 pub(crate) mod name_table;
@@ -24,6 +23,3 @@ pub mod tree;
 pub use export::{Caller, Delegations, Export, ExportId, ExportOptions, HIDDEN_DIRECTORY, OutageLimit, Squash};
 pub use namespace::{Namespace, Node};
 pub use object::ExportObject;
-
-#[doc(hidden)]
-pub use crate::compat::files::*;

@@ -2,9 +2,6 @@
 
 use forebay_proto::nfs4::Status;
 
-#[doc(hidden)]
-pub use crate::compat::names::*;
-
 /// Longest name of any Linux file system.
 pub const NAME_MAX: usize = 255;
 

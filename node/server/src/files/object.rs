@@ -14,9 +14,10 @@ use forebay_proto::{
 use forebay_vfs::{
     AccessMask, Advice, Credentials, DirectoryEntry, EntryObject, FileAttributes, FileKind, NewObject, SeekWhat,
     SetAttributes, SourceError, SpaceAttributes, UNKNOWN_ID, XattrSet,
-    internal::Stateless,
     remote::{DirectoryChange, OpenPin},
-    volume::{EntrySink, FileAt, ListLimits, MaxAge, NameIn, Object, PinnedFile, Volume, WriteDone},
+    volume::{
+        EntrySink, FileAt, ListLimits, MaxAge, NameIn, Object, PinnedFile, Volume, WriteDone, caching::Stateless,
+    },
 };
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
@@ -251,12 +252,12 @@ impl ExportObject {
     }
 
     pub(crate) fn is_source_down(&self) -> bool {
-        self.volume().internal().is_some_and(|cache| cache.is_source_down())
+        self.volume().as_cache().is_some_and(|cache| cache.is_source_down())
     }
 
     /// Whether the policy lets this user's client use the object without calls.
     pub(crate) fn may_delegate(&self, user: &Credentials, is_write: bool) -> bool {
-        self.volume().internal().is_none_or(|cache| cache.may_delegate(user, &*self.file, is_write))
+        self.volume().as_cache().is_none_or(|cache| cache.may_delegate(user, &*self.file, is_write))
     }
 
     /// As [`ExportObject::lookup_to_open`], for writing.
@@ -390,7 +391,7 @@ impl ExportObject {
         let (from, to) = (NameIn { directory: &self.file, name: old }, NameIn { directory: &target.file, name: new });
         let renamed = self.volume().rename(&target.credentials(caller), from, to, &needs_pin).await?;
         // This records the new name, which the client has no reason to look up.
-        if target.lookup_now(caller, new).is_none() && self.export.guards.is_audited {
+        if target.lookup_now(caller, new).is_none() && self.export.options.is_audited {
             let _ = Box::pin(target.lookup(caller, new)).await;
         }
         Ok((change_info(&renamed.from), change_info(&renamed.to), target.to_pin(renamed.replaced)))
@@ -450,7 +451,7 @@ impl ExportObject {
         // Filter only where it is needed, because entries are large and each sink copies them.
         let sink: EntrySink<'_> = if self.file.is_root() || notes_names { &mut filtered } else { sink };
         let user = self.credentials(caller);
-        Ok(match (self.volume().internal(), detail) {
+        Ok(match (self.volume().as_cache(), detail) {
             (Some(cache), Detail::Stateless(by)) => {
                 cache.list_statelessly(&user, &self.file, by, (cookie, limits), sink).await?
             }

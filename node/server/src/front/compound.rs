@@ -5,7 +5,7 @@
 
 use std::{future::ready, sync::Arc};
 
-use forebay_pages::{Piped, internal::Charge};
+use forebay_pages::{Charge, Piped};
 use forebay_proto::{
     nfs4::{
         Attr, Bitmap, CompoundHeader, Op, OpNumber, OpReply, PROC_COMPOUND, PROC_NULL, PROGRAM, Status, VERSION,
@@ -25,8 +25,6 @@ use super::{
     route::RoutingKey,
     sequence::{self, CallShape, SequenceStart, SlotGuard},
 };
-#[doc(hidden)]
-pub use crate::compat::compound::*;
 use crate::traffic::Usage;
 use crate::{
     calls::subject::Subject,

@@ -3,7 +3,7 @@
 use std::{future::pending, time::Duration};
 
 use bytes::BytesMut;
-use forebay_pages::internal::Charge;
+use forebay_pages::Charge;
 use forebay_proto::rpc::RecordReader;
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep_until, timeout};

@@ -8,10 +8,7 @@ use std::{
 };
 
 use bytes::{Buf, Bytes, BytesMut};
-use forebay_pages::{
-    Piped,
-    internal::{Account, Charge},
-};
+use forebay_pages::{Account, Charge, Piped};
 use forebay_proto::{rpc::marker, xdr::Encoded};
 
 use super::stream::Stream;

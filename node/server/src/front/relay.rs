@@ -44,8 +44,6 @@ use super::{
     redirect::Redirect,
     route::{Route, RoutingKey, locate},
 };
-#[doc(hidden)]
-pub use crate::compat::relay::*;
 use crate::{
     connection_load::ConnectionLoad,
     encryption::{Links, TlsIdentity, qualify_owner},

@@ -11,6 +11,7 @@ use std::{
 };
 
 use bytes::{Buf, BytesMut};
+use forebay_ktls::{Kernel, RECORDS_MAX};
 use forebay_pages::Piped;
 use rustls::{
     ServerConfig,
@@ -25,7 +26,6 @@ use tokio::{
 };
 
 use super::READ_BYTES;
-use crate::kernel_tls::{self, Kernel, RECORDS_MAX};
 
 /// Maximum number of bytes encrypted in one step.
 const SEND_BYTES: usize = 256 << 10;
@@ -106,7 +106,7 @@ impl Stream {
     pub(super) fn offload_tls(&mut self) -> io::Result<bool> {
         let Some(tls) = self.tls.as_mut().filter(|tls| tls.can_offload()) else { return Ok(false) };
         // This fails, for example, if the peer has already closed the connection.
-        tls.is_user_space = kernel_tls::prepare(&self.tcp).is_err();
+        tls.is_user_space = forebay_ktls::prepare(&self.tcp).is_err();
         let Some(tls) = self.tls.take_if(|tls| !tls.is_user_space) else { return Ok(false) };
         let (secrets, _) = tls.session.dangerous_into_kernel_connection().map_err(io::Error::other)?;
         self.kernel = Some(Kernel::install(&self.tcp, &secrets)?);
@@ -245,7 +245,7 @@ impl Tls {
     fn can_offload(&self) -> bool {
         let is_idle = !self.session.is_handshaking() && self.input.is_empty() && self.sent == self.end;
         let suite = self.session.negotiated_cipher_suite();
-        !self.is_user_space && !self.peer_closed && is_idle && suite.is_some_and(kernel_tls::supports)
+        !self.is_user_space && !self.peer_closed && is_idle && suite.is_some_and(forebay_ktls::supports)
     }
 
     /// Decrypts complete records and advances the handshake. Returns the number of plaintext bytes.

@@ -7,7 +7,7 @@ use forebay_proto::{
         attr::{KNOWS_REMOVED, Principal, SetTime as SetTime4},
     },
 };
-use forebay_vfs::internal::CHANGE_OFFSETS;
+use forebay_vfs::volume::caching::CHANGE_OFFSETS;
 
 use crate::files::export::ANONYMOUS;
 

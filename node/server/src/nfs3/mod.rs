@@ -29,8 +29,6 @@ use forebay_proto::{
 use forebay_telemetry::{metrics::Stopwatch, trace};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-#[doc(hidden)]
-pub use crate::compat::nfs3::*;
 use crate::{
     calls::subject::{Change, Subject},
     connection_load::{Admission, ConnectionLoad},

@@ -11,7 +11,7 @@ use forebay_proto::{
     nfs4::{Attr, Attributes, Bitmap, Stateid, Status, ops as four},
     xdr::Opaque,
 };
-use forebay_vfs::internal::Stateless;
+use forebay_vfs::volume::caching::Stateless;
 
 use super::object::{attributes_of, cached_attributes, check_export, failed, handle, resolve};
 use crate::{

@@ -39,7 +39,6 @@ pub(crate) async fn get_nfs4(cx: &Context<'_>, node: &ExportObject) -> Result<Ve
     match stored(cx, node).await? {
         Acl::Nfs4(entries) => Ok(entries),
         Acl::Posix(acls) => Ok(translate::to_nfs4(&acls, is_directory(node))),
-        _ => Err(Status::NotSupp),
     }
 }
 
@@ -48,7 +47,6 @@ pub(crate) async fn get_posix(cx: &Context<'_>, node: &ExportObject) -> Result<P
     match stored(cx, node).await? {
         Acl::Nfs4(entries) => Ok(translate::to_displayed_posix(&entries, is_directory(node))),
         Acl::Posix(acls) => Ok(acls),
-        _ => Err(Status::NotSupp),
     }
 }
 
@@ -104,7 +102,6 @@ pub(crate) async fn update_posix(
             }
             Acl::Nfs4(translate::to_stored_nfs4(&acls, &current, is_directory(node)).ok_or(Status::Perm)?)
         }
-        _ => return Err(Status::NotSupp),
     };
     store(cx, node, &acl).await
 }

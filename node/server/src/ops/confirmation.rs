@@ -6,14 +6,14 @@
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use forebay_proto::nfs4::{Stateid, Status};
-use forebay_vfs::{Credentials, internal::Confirmation};
+use forebay_vfs::{Credentials, volume::caching::Confirmation};
 
 use super::Context;
 use crate::files::ExportObject;
 
 /// Starts to confirm an OPEN for reading, if it needs that.
 pub(super) fn begin(cx: &Context<'_>, node: &ExportObject, user: &Credentials) -> Option<Arc<dyn Confirmation>> {
-    let confirmation = node.volume().internal()?.confirm_open(user, &node.file, cx.began)?;
+    let confirmation = node.volume().as_cache()?.confirm_open(user, &node.file, cx.began)?;
     cx.server.confirms_opens.store(true, Relaxed);
     Some(confirmation)
 }

@@ -17,8 +17,6 @@ use forebay_proto::nfs4::{
 use forebay_vfs::{Credentials, FileAttributes};
 
 use super::{Context, recalls};
-#[doc(hidden)]
-pub use crate::compat::delegations::*;
 use crate::{
     cluster_state::{delegations, locks::is_locked_by_host},
     files::{Delegations, Export, ExportObject, Node},

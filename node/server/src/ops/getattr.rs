@@ -7,7 +7,10 @@ use forebay_proto::nfs4::{
     ops::getattr::GetAttrArgs,
 };
 
-use forebay_vfs::{FileAttributes, FileKind, internal::Stateless, volume::MaxAge};
+use forebay_vfs::{
+    FileAttributes, FileKind,
+    volume::{MaxAge, caching::Stateless},
+};
 
 use super::{Context, FastResult, acl, delegations, stateless, write_delegation};
 use crate::files::{ExportObject, Node, attributes, fast_attributes};

@@ -30,8 +30,6 @@ use forebay_vfs::Credentials;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Context, authorize, authorize_by_permission, confirmation, regular};
-#[doc(hidden)]
-pub use crate::compat::layouts::*;
 use crate::{
     files::{ExportObject, attributes},
     server::Server,

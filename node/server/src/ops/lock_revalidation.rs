@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use forebay_proto::nfs4::Status;
-use forebay_vfs::{internal::LockKind, remote::OpenPin};
+use forebay_vfs::{remote::OpenPin, volume::caching::LockKind};
 
 use super::{Context, open_pin};
 use crate::files::ExportObject;
@@ -40,7 +40,7 @@ async fn revalidate(
     node: &ExportObject,
     is_exclusive: bool,
 ) -> Result<Option<Box<dyn OpenPin>>, Status> {
-    let Some(cache) = node.volume().internal() else { return Ok(None) };
+    let Some(cache) = node.volume().as_cache() else { return Ok(None) };
     let kind = if is_exclusive { LockKind::Exclusive } else { LockKind::Shared };
     Ok(cache.revalidate_to_lock(&cx.credentials(node), &node.file, kind).await?)
 }

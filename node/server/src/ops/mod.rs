@@ -61,8 +61,6 @@ pub(crate) use context::{OutOfLine, RESULT_OVERHEAD};
 use forebay_proto::nfs4::{Stateid, Status, open as share};
 use forebay_vfs::{FileKind, Time, UNKNOWN_ID};
 
-#[doc(hidden)]
-pub use crate::compat::ops::*;
 use crate::{
     files::{ExportObject, Node},
     state::files::Need,

@@ -4,8 +4,11 @@
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use forebay_proto::nfs4::Status;
-use forebay_telemetry::internal::{Notes, call_id, encode_path, noted_time, take_notes};
-use forebay_vfs::internal::ServerWait;
+use forebay_telemetry::{
+    path_text::encode_path,
+    trace::{call_id, noted_time, notes::Notes, take_notes},
+};
+use forebay_vfs::volume::caching::ServerWait;
 
 use super::Context;
 use crate::{
@@ -79,7 +82,7 @@ impl Context<'_> {
     }
 
     fn record_wait(&mut self, wait: ServerWait, time: Duration) {
-        if let Some(cache) = self.file().ok().and_then(|node| node.volume().internal()) {
+        if let Some(cache) = self.file().ok().and_then(|node| node.volume().as_cache()) {
             cache.record_wait(wait, time);
         }
         self.observation.iter_mut().for_each(|it| it.waits.add_wait(wait.label(), time));
@@ -98,7 +101,7 @@ impl Context<'_> {
         let Subject { changes, object, status, .. } = &observation.subject;
         // The client repeats a call that is delayed.
         let is_final = !matches!(status, Some(Status::Delay | Status::Grace));
-        let is_audited = is_final && object.as_ref().is_some_and(|it| it.export.guards.is_audited);
+        let is_audited = is_final && object.as_ref().is_some_and(|it| it.export.options.is_audited);
         if !is_audited && !self.is_traced {
             return;
         }

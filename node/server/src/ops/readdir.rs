@@ -17,7 +17,7 @@ use forebay_vfs::{
     volume::{ListLimits, Object},
 };
 
-use forebay_vfs::internal::Stateless;
+use forebay_vfs::volume::caching::Stateless;
 
 use super::{Context, OutOfLine, delegations, recalls, write_delegation};
 use crate::{

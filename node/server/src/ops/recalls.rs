@@ -23,8 +23,6 @@ use forebay_vfs::{
 use futures_util::StreamExt;
 
 use super::{Context, open_pin};
-#[doc(hidden)]
-pub use crate::compat::recalls::*;
 use crate::{
     cluster_state::delegations,
     files::{Delegations, Export, ExportObject, Node},

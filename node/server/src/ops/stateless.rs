@@ -6,7 +6,8 @@ use std::time::Instant;
 use forebay_proto::nfs4::Status;
 use forebay_vfs::{
     FileKind,
-    internal::{MACHINE_NAME, Stateless, StatelessOpen},
+    remote::MACHINE_NAME,
+    volume::caching::{Stateless, StatelessOpen},
 };
 
 use super::Context;
@@ -22,7 +23,7 @@ pub(crate) fn nfs3_sender(cx: &Context<'_>) -> Stateless {
 
 /// Revalidates a regular file for a call that may open it.
 pub(crate) async fn open(cx: &Context<'_>, node: &ExportObject, by: Stateless) -> Result<(), Status> {
-    let Some(cache) = node.volume().internal().filter(|_| node.kind() == FileKind::Regular) else { return Ok(()) };
+    let Some(cache) = node.volume().as_cache().filter(|_| node.kind() == FileKind::Regular) else { return Ok(()) };
     let opens = &cx.server.stale_opens;
     match cache.open_statelessly(&cx.credentials(node), &node.file, by, cx.began).await? {
         StatelessOpen::Validated(version) if opens.is_used() => opens.refresh(opener(cx, node), version.size, cx.began),

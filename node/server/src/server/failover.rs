@@ -10,7 +10,7 @@ use forebay_proto::nfs4::{
     ClientId,
     callback::{CallbackOp, CbRecallSlotArgs},
 };
-use forebay_vfs::internal::UNREACHABLE_HOLDER_WAIT_MS;
+use forebay_vfs::delegation::UNREACHABLE_HOLDER_WAIT_MS;
 use futures_util::{FutureExt as _, future::join_all};
 
 use super::{Failover, Server};

@@ -80,7 +80,7 @@ impl Server {
         found.into_iter().map(|(key, label, held)| self.state_report(key, label, held)).collect()
     }
 
-    pub(crate) fn waiter_reports(&self, file: Option<FileKey>) -> Vec<(IpAddr, StateReport)> {
+    pub fn waiter_reports(&self, file: Option<FileKey>) -> Vec<(IpAddr, StateReport)> {
         let waiting = self.calls.lock_waits.waiting(std::time::Instant::now()).into_iter();
         let keyed =
             waiting.map(|it| (FileKey::of_digest(it.file.0.0), it)).filter(|(key, _)| file.is_none_or(|it| it == *key));

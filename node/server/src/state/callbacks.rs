@@ -26,9 +26,6 @@ use forebay_proto::{
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
-#[doc(hidden)]
-pub use crate::compat::callbacks::*;
-
 /// Capacity of a connection's queue of outgoing callbacks.
 const QUEUE_MAX: usize = 64;
 /// Timeout of a callback. After it the connection is no longer used as the back channel.

@@ -28,8 +28,6 @@ use xxhash_rust::xxh3::xxh3_64;
 use self::layouts::Layouts;
 pub use super::migration::MigrationState;
 use super::{Now, migration::Migration};
-#[doc(hidden)]
-pub use crate::compat::clients::*;
 use crate::{encryption::owner_suffix, state::reports::ClientReport};
 
 /// Maximum number of clients. Each confirmed one costs about a kilobyte and a record in the metadata store.

@@ -34,8 +34,6 @@ use super::{
     holds::Origin,
     locks::{LockConflict, LockOwner, Ranges},
 };
-#[doc(hidden)]
-pub use crate::compat::state_files::*;
 use crate::state::reports::{FileLabel, Held, StateKind};
 
 /// Number of shards, enough for little contention on a busy machine. A stateid's first byte has the shard number.

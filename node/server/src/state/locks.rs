@@ -9,9 +9,6 @@ use forebay_meta::state::Pieces;
 pub use forebay_meta::state::Range;
 use forebay_proto::nfs4::ClientId;
 
-#[doc(hidden)]
-pub use crate::compat::locks::*;
-
 /// A lock-owner.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct LockOwner {

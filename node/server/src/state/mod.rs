@@ -30,8 +30,6 @@ pub(crate) mod turns;
 pub(crate) mod waiting;
 pub(crate) mod write_watch;
 
-#[doc(hidden)]
-pub use crate::compat::state::*;
 pub use crate::files::key::StateKey;
 
 /// Milliseconds since this process started. Leases use this clock because wall clocks can jump.

@@ -5,8 +5,6 @@ use std::collections::HashSet;
 use forebay_proto::nfs4::Status;
 
 use super::{Now, clients::ClientShared};
-#[doc(hidden)]
-pub use crate::compat::recovery::*;
 
 /// The state of the grace period.
 #[derive(Debug)]

@@ -9,7 +9,6 @@ use super::locks::Range;
 
 /// An NFSv4 client whose home is this node, or an NFSv3 client with locks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ClientReport {
     pub id: u64,
     /// Its client owner, which Linux builds from the host name.
@@ -26,7 +25,6 @@ pub struct ClientReport {
 
 /// An open, a byte-range lock or a delegation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct StateReport {
     pub kind: StateKind,
     pub client: u64,
@@ -45,7 +43,6 @@ pub struct StateReport {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum StateKind {
     Lock,
     Delegation,

@@ -35,8 +35,6 @@ use super::{
     clients::ClientShared,
     fair_share::Pool,
 };
-#[doc(hidden)]
-pub use crate::compat::sessions::*;
 
 /// The server's limits for a fore channel.
 #[derive(Clone, Copy, Debug)]

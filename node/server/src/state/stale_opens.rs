@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use forebay_vfs::internal::DataVersion;
+use forebay_vfs::volume::caching::DataVersion;
 use quick_cache::sync::Cache;
 
 use super::StateKey;

@@ -20,7 +20,7 @@ use forebay_proto::{
     xdr::Opaque,
 };
 use forebay_server::files::{Delegations, ExportOptions};
-use forebay_vfs::internal::MACHINE_NAME;
+use forebay_vfs::remote::MACHINE_NAME;
 use tokio::time::sleep;
 
 const DEFAULT: Consistency = Consistency::CloseToOpen;

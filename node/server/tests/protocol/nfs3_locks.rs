@@ -323,7 +323,7 @@ async fn lock_can_be_released_after_the_balancer_was_declared_absent() {
     let node = Node::start(&lab).await;
     let (holder, other) = (node.host().await, node.host().await);
     assert_eq!(holder.lock(0..10, true).await, Granted);
-    forebay_server::internal::declare_no_balancer(&node.running.server);
+    node.running.server.declare_no_balancer();
     for _ in 0..2 {
         assert_eq!([holder.lock(0..20, true).await, other.test(0..20, true).await.status], [Granted, Denied]);
         holder.unlock(0..20).await;

@@ -20,8 +20,8 @@ pub struct Nfs3Connection {
 impl Nfs3Connection {
     /// Starts connecting in the background. `options.path` is not used, and `counters` count the calls that probe the
     /// server. Must be called in a tokio runtime.
-    pub fn open(options: Nfs3Options, counters: Arc<SourceCounters>) -> Arc<Self> {
-        Self::start(Nfs3Options { path: String::new(), ..options }, counters, None)
+    pub fn open(options: Nfs3Options, counters: Arc<SourceCounters>, position: Option<u64>) -> Arc<Self> {
+        Self::start(Nfs3Options { path: String::new(), ..options }, counters, position)
     }
 
     pub(crate) fn start(options: Nfs3Options, counters: Arc<SourceCounters>, position: Option<u64>) -> Arc<Self> {

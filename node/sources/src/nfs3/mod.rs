@@ -68,7 +68,7 @@ impl Nfs3Options {
             slots: 128,
             call_timeout: Duration::from_secs(10),
             reserved_port: true,
-            machine_name: forebay_vfs::internal::MACHINE_NAME.into(),
+            machine_name: forebay_vfs::remote::MACHINE_NAME.into(),
             encrypts: None,
         }
     }

@@ -14,12 +14,12 @@ use tokio_util::sync::CancellationToken;
 use super::{
     Nfs4Options, callback, connect,
     engine::Engine,
-    fence::{fence_at, fence_on, restarted},
+    fence::{fence, fence_on, restarted},
     heads::Heads,
     session::Session,
     session_monitor,
 };
-use crate::{counters::SourceCounters, resolve::internal::Member};
+use crate::{counters::SourceCounters, resolve::Member};
 
 /// Capacity of the callback queue.
 const CALLBACK_QUEUE: usize = 64;
@@ -38,8 +38,13 @@ pub struct Nfs4Connection {
 impl Nfs4Connection {
     /// Starts connecting in the background. `options.path` is not used, and `counters` count the calls that maintain
     /// the session. Must be called in a tokio runtime.
-    pub fn open(options: Nfs4Options, ids: Arc<IdMap>, counters: Arc<SourceCounters>) -> Arc<Self> {
-        Self::start(Nfs4Options { path: String::new(), ..options }, ids, counters, None)
+    pub fn open(
+        options: Nfs4Options,
+        ids: Arc<IdMap>,
+        counters: Arc<SourceCounters>,
+        member: Option<Member>,
+    ) -> Arc<Self> {
+        Self::start(Nfs4Options { path: String::new(), ..options }, ids, counters, member)
     }
 
     /// As [`Nfs4Connection::open`]. Each session resolves `options.path` before it is used, unless that is empty.
@@ -87,8 +92,8 @@ impl Nfs4Connection {
         }
     }
 
-    /// See [`crate::internal::detach`].
-    pub(crate) async fn detach(&self) -> bool {
+    /// Ends the connection, and leaves its opens at the server. Returns whether no session remains there.
+    pub async fn detach(&self) -> bool {
         let session = self.engine.session.borrow().clone();
         let is_ended = match session {
             Some(session) => timeout(CLOSE_TIMEOUT, self.destroy(&session)).await == Ok(true),
@@ -125,7 +130,7 @@ impl Nfs4Connection {
         let was_down = self.engine.is_down();
         self.abort();
         let owners = [self.engine.options.owner.clone()];
-        let fence = || fence_at(restarted(&self.engine.options), &owners, self.engine.counters.clone(), Some(&[]));
+        let fence = || fence(restarted(&self.engine.options), &owners, self.engine.counters.clone(), Some(&[]));
         while !was_down && fence().await == Err(SourceError::Unavailable) {
             tokio::time::sleep(FENCE_RETRY_DELAY).await;
         }

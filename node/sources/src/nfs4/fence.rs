@@ -26,24 +26,21 @@ use super::{
     connect::{Client, create_session, dial_address, dial_with, exchange},
     engine::{ConnectError, Engine, call_sessionless},
 };
-use crate::{counters::SourceCounters, resolve::internal::Head, rpc::link::Link};
+use crate::{counters::SourceCounters, resolve::Head, rpc::link::Link};
 
 /// Every server that has sessions accepts this minor version, and client records do not depend on it.
 const MINOR_VERSION: u32 = 1;
 /// For a head that probably has no session of the client.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Destroys the state of the clients named by `owners`, over a connection of its own. `options.owner` is not used.
+/// Destroys the state of the clients named by `owners`, over connections of its own. `options.owner` is not used.
+///
+/// It fences at this node's head, and at those that the clients have `used`, whose leases are what remains of them. If
+/// these are unknown, each address of the name gets one attempt.
 ///
 /// # Errors
 /// `Unavailable`: try again. Any other error: the source does not allow it.
-pub async fn fence(options: Nfs4Options, owners: &[String], counters: Arc<SourceCounters>) -> Result<(), SourceError> {
-    fence_at(options, owners, counters, None).await
-}
-
-/// Fences at the heads that the clients have `used`, and at this node's own. If the former are unknown, each address of
-/// the name gets one attempt.
-pub(crate) async fn fence_at(
+pub async fn fence(
     options: Nfs4Options,
     owners: &[String],
     counters: Arc<SourceCounters>,

@@ -17,7 +17,7 @@ use super::{
     fence,
     session::Session,
 };
-use crate::resolve::internal::{Head, HeadLog};
+use crate::resolve::{Head, HeadLog};
 
 #[derive(Debug)]
 pub(super) struct Heads {
@@ -95,7 +95,6 @@ mod tests {
     use super::*;
     use crate::{
         counters::SourceCounters,
-        internal::{self, Member},
         nfs4::{Nfs4Options, Nfs4Source},
     };
 
@@ -149,8 +148,9 @@ mod tests {
         }
 
         fn connect(&self, owner: &str, position: u64, log: &Arc<Log>) -> Arc<Nfs4Source> {
-            let (counters, member) = (Arc::new(SourceCounters::new("")), Member { position, log: log.clone() });
-            let connection = internal::open_nfs4(self.options(owner), (Arc::default(), counters.clone()), Some(member));
+            let (counters, member) = (Arc::new(SourceCounters::new("")), crate::Member { position, log: log.clone() });
+            let connection =
+                crate::nfs4::Nfs4Connection::open(self.options(owner), Arc::default(), counters.clone(), Some(member));
             *connection.engine.state.resolver.last.lock() = self.heads.iter().map(|head| head.0).collect();
             Nfs4Source::on(connection, "/data", counters)
         }
@@ -178,9 +178,7 @@ mod tests {
                 eventually("a session at the other head", || filer.sessions(1) > 0).await;
             }
             if is_resumed {
-                assert!(
-                    internal::is_settling(source.counters()) && mutation.as_ref().is_some_and(|it| !it.is_finished())
-                );
+                assert!(source.counters().is_settling() && mutation.as_ref().is_some_and(|it| !it.is_finished()));
                 filer.hang(0, false);
             }
             is_recorded_at(&log, filer.heads[1].0).await;
@@ -204,7 +202,7 @@ mod tests {
             if !is_successor {
                 let owners = [OWNER.to_owned()];
                 let fence = async |used: &[Head]| {
-                    internal::fence_at(filer.options(""), &owners, source.counters().clone(), used).await
+                    fence::fence(filer.options(""), &owners, source.counters().clone(), Some(used)).await
                 };
                 filer.hang(0, true);
                 assert_eq!(fence(&used).await, Err(SourceError::Unavailable));

@@ -24,7 +24,6 @@ mod lookup_group;
 mod names;
 mod open_table;
 mod opens;
-pub(crate) mod paths;
 mod probe;
 mod quota;
 mod readdir;
@@ -35,7 +34,6 @@ mod sequence_outcome;
 mod session;
 mod session_monitor;
 mod slots;
-pub mod vector;
 mod wire;
 mod write;
 mod xattr;
@@ -46,7 +44,7 @@ use forebay_proto::{
     limits::{IO_MAX, OPERATIONS_MAX},
     nfs4::Verifier,
 };
-use forebay_vfs::{SourceError, SourceFsid, remote::Health};
+use forebay_vfs::{SourceFsid, remote::Health};
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 
@@ -106,15 +104,10 @@ impl Nfs4Options {
             call_timeout: Duration::from_secs(10),
             anonymous: true,
             reserved_port: true,
-            machine_name: forebay_vfs::internal::MACHINE_NAME.into(),
+            machine_name: forebay_vfs::remote::MACHINE_NAME.into(),
             encrypts: None,
         }
     }
-}
-
-/// The parts of a path, without empty ones.
-pub(crate) fn components(path: &str) -> Vec<&str> {
-    path.split('/').filter(|part| !part.is_empty()).collect()
 }
 
 /// An NFSv4.1 or NFSv4.2 file server as a source.
@@ -180,14 +173,6 @@ impl Nfs4Source {
 
     pub fn counters(&self) -> &Arc<SourceCounters> {
         &self.engine.counters
-    }
-
-    /// Runs a read-only request with the call timeout.
-    pub(crate) async fn within_deadline<T>(
-        &self,
-        work: impl Future<Output = Result<T, SourceError>>,
-    ) -> Result<T, SourceError> {
-        self.engine.with_deadline(work).await
     }
 
     fn current_health(&self) -> Health {

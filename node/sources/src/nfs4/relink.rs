@@ -50,7 +50,6 @@ impl Nfs4Source {
                 let object = if is_proven { Some(*file) } else { self.resolve_name(by, from.0, from.1).await? };
                 self.send_rename(by, object.as_ref(), (from, to), watched).await
             }
-            _ => how.send(self, by, file).await,
         }
     }
 

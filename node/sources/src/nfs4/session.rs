@@ -34,14 +34,16 @@ use super::{
     slots::{SlotUse, Slots},
     wire,
 };
-use crate::counters::Kind;
-use crate::resolve::internal::Head;
-use crate::rpc::{
-    flow::Flow,
-    lanes::Lane,
-    limit::Limit,
-    pool::Pool,
-    scheduler::{Class, Permit, Scheduler},
+use crate::{
+    counters::Kind,
+    resolve::Head,
+    rpc::{
+        flow::Flow,
+        lanes::Lane,
+        limit::Limit,
+        pool::Pool,
+        scheduler::{Class, Permit, Scheduler},
+    },
 };
 
 /// Room for everything in a call around its payload.

@@ -10,7 +10,6 @@ mod real;
 mod recovery;
 mod sessions;
 mod slow;
-mod vectors;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 

@@ -28,7 +28,6 @@ const REQUESTED_MIN: u64 = CAPACITY / 16;
 
 /// What a node has served in a recent period, and what it would have fetched with stores of other sizes.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Forecast {
     /// Whether there is a store, and enough has been requested from it.
     pub is_ready: bool,

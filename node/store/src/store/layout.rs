@@ -8,9 +8,6 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::super::key::{CHUNK_MAX, ChunkKey};
 
-#[doc(hidden)]
-pub use crate::compat::layout::*;
-
 /// The block size. All device I/O is in whole blocks.
 pub const BLOCK: usize = 4096;
 /// The format version that this binary reads and writes.

@@ -58,7 +58,7 @@ pub(crate) mod slices;
 pub(crate) mod watchdog;
 pub mod writer;
 
-pub(crate) const SMALL_CHUNK_MAX: usize = 256 << 10;
+pub const SMALL_CHUNK_MAX: usize = 256 << 10;
 /// The percentage of the store that may be pinned. With more, reclamation would free too little space.
 pub const PINNED_PERCENT: u64 = 80;
 

@@ -352,3 +352,15 @@ pub fn write_superblock(device: &dyn Device, superblock: &Superblock) -> io::Res
     device.write(0, &blocks)?;
     device.sync()
 }
+
+/// The most that a store in this directory can have, which need not exist yet. `None` if that is unknown.
+pub fn room_in(directory: &std::path::Path) -> Option<u64> {
+    let existing = directory
+        .ancestors()
+        .map(|it| if it.as_os_str().is_empty() { ".".as_ref() } else { it })
+        .find(|it| it.exists());
+    let space = rustix::fs::statvfs(existing.filter(|it| it.is_dir())?).ok().filter(|space| space.f_blocks > 0)?;
+    let files = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let own = files.filter(|file| file.file_name().to_string_lossy().starts_with(FILE_NAME));
+    Some(space.f_bavail * space.f_frsize + own.filter_map(|file| Some(file.metadata().ok()?.len())).sum::<u64>())
+}

@@ -24,9 +24,6 @@ use opentelemetry_sdk::{
     trace::{IdGenerator, RandomIdGenerator, Sampler, SdkTracer, SdkTracerProvider},
 };
 
-#[doc(hidden)]
-pub use crate::compat::export::*;
-
 /// The trace export settings.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TraceConfig {

@@ -52,6 +52,9 @@ fn add(format: LogFormat, line: &str, call: u64, mut writer: Writer<'_>) -> fmt:
     }
 }
 
+/// The target of the audit log's lines, which no log filter hides.
+pub const AUDIT_TARGET: &str = "forebay_audit";
+
 #[cfg(test)]
 mod tests {
     use std::{

@@ -6,7 +6,7 @@
 
 pub mod export;
 pub mod log;
-pub(crate) mod notes;
+pub mod notes;
 
 use std::{
     cell::Cell,
@@ -26,9 +26,6 @@ use opentelemetry::{
     trace::{SpanContext, SpanId, SpanKind, TraceFlags, TraceId, TraceState},
 };
 use pin_project_lite::pin_project;
-
-#[doc(hidden)]
-pub use crate::compat::trace::*;
 
 /// Size of the trace context sent to other nodes: a 16-byte trace ID and an 8-byte parent span ID.
 const CONTEXT_BYTES: usize = 24;
@@ -173,6 +170,31 @@ fn next_id() -> u64 {
     let mixed = (next ^ (next >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
     (mixed ^ (mixed >> 31)).max(1)
+}
+
+/// Notes that the current call has waited.
+pub fn note_wait(cause: &'static str, time: Duration) {
+    with_notes(|notes| notes.add_wait(cause, time));
+}
+
+/// Notes the tier that the current call's data comes from.
+pub fn note_tier(tier: &'static str) {
+    with_notes(|notes| notes.tier = Some(tier));
+}
+
+/// What has been noted since the current call began, or since this was last called in it.
+pub fn take_notes() -> Notes {
+    with_notes(std::mem::take).unwrap_or_default()
+}
+
+/// The time of the waits that [`take_notes`] would return.
+pub fn noted_time() -> Duration {
+    with_notes(|notes| notes.waited()).unwrap_or_default()
+}
+
+/// The ID that the current call has in the log.
+pub fn call_id() -> Option<u64> {
+    Call::current().map(|call| call.to_wire().0)
 }
 
 #[cfg(test)]

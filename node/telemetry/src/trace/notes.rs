@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-/// Unstable.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Notes {
     /// The cause of the longest wait.

@@ -18,7 +18,6 @@ const XATTR_VERSION: [u8; 4] = 2_u32.to_le_bytes();
 
 /// One ACL. Permissions are three bits, as in a mode.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PosixAcl {
     pub owner: u32,
     pub users: BTreeMap<u32, u32>,
@@ -31,7 +30,6 @@ pub struct PosixAcl {
 
 /// The access ACL of an object, and the default ACL of a directory that has one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PosixAcls {
     pub access: PosixAcl,
     pub default: Option<PosixAcl>,

@@ -11,7 +11,6 @@ pub type Entry<'a> = (&'a ObjectId, &'a [u8]);
 /// An operation that changes a file's names, and so its change attribute, but not its data. With `is_proven` the caller
 /// has just seen that the existing name resolves to the file.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub enum Relink<'a> {
     Link { to: Entry<'a> },
     Remove { from: Entry<'a>, is_proven: bool },
@@ -20,7 +19,6 @@ pub enum Relink<'a> {
 
 /// The result of a [`Relink`].
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Relinked {
     /// The changes of the directory that has lost a name and of the one that has gained one. They are equal if the
     /// operation has only one directory.

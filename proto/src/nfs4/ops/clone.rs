@@ -3,7 +3,6 @@ use crate::{nfs4::Stateid, xdr::xdr_struct};
 
 xdr_struct! {
     /// `CLONE4args`. A count of 0 means up to the end of the source file.
-    #[non_exhaustive]
     pub struct CloneArgs {
         source_stateid: Stateid,
         target_stateid: Stateid,

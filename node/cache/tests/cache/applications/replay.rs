@@ -17,7 +17,7 @@ use forebay_fixtures::{
     upstream::Upstream,
     wire::Wire,
 };
-use forebay_store::internal::parts::BLOCK;
+use forebay_store::parts::BLOCK;
 use forebay_vfs::{
     SourceError,
     volume::{Object, Volume},

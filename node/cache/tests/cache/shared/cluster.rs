@@ -345,7 +345,7 @@ impl Cluster {
         self.net.handlers.lock().unwrap().extend(transfers.handlers().map(|(topic, handler)| ((id, topic), handler)));
         let sharing = ClusterContext::new(source, wire);
         let has_parts = self.has_parts.clone();
-        forebay_cache::internal::fetch_parts_while(&sharing, move || has_parts.load(Ordering::Relaxed));
+        sharing.fetch_parts_while(move || has_parts.load(Ordering::Relaxed));
         let cached = CachedSource::clustered(EXPORT, sharing, cache.clone(), options, id.0 << 32 | u64::from(epoch));
         let chunks = Arc::new(ChunkService::new(cache));
         chunks.add(&cached);

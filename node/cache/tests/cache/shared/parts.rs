@@ -7,12 +7,15 @@ use std::{
 
 use forebay_cache::{
     CachedFile, CachedOptions, Consistency,
-    internal::{Verification, inspect, own_presence},
-    manage::{Target, progress::Progress},
+    manage::{
+        Target,
+        inspection::{Verification, own_presence},
+        progress::Progress,
+    },
 };
 use forebay_fixtures::{apply, model::pattern, superuser, virtual_time::seed};
 use forebay_meta::state::NodeId;
-use forebay_store::{ChunkKey, internal::parts::BLOCK};
+use forebay_store::{ChunkKey, parts::BLOCK};
 
 use crate::shared::cluster::{Cluster, options};
 
@@ -70,7 +73,7 @@ impl Scene {
     /// What `forebay check` reports.
     async fn cached_bytes(&self) -> u64 {
         let progress = Progress::default();
-        self.target(1).await.check(&progress, None).await;
+        self.target(1).await.select(Default::default()).check(&progress, None, None).await;
         progress.now().0.ram_bytes
     }
 }
@@ -196,7 +199,7 @@ async fn verification_names_and_discards_what_differs_from_the_source() {
     let target = scene.target(1).await;
     let verify = async || {
         let (progress, how) = (Progress::default(), Verification { percent: 100, node: 1 });
-        inspect(&target.select(Default::default()), &progress, Some(how), None).await;
+        target.select(Default::default()).check(&progress, Some(how), None).await;
         progress.failures().into_iter().map(|failure| failure.reason[..28].to_owned()).collect::<Vec<_>>()
     };
     for offset in [0, 2 * MIB] {
@@ -221,7 +224,7 @@ async fn row_of_a_checked_file_has_the_time_since_its_validation() {
     let scene = Scene::without_prefetching(1).await;
     scene.read(1, 0, MIB).await;
     let (target, (rows, mut checked)) = (scene.target(1).await, tokio::sync::mpsc::channel(1));
-    inspect(&target.select(Default::default()), &Progress::default(), None, Some(&rows)).await;
+    target.select(Default::default()).check(&Progress::default(), None, Some(&rows)).await;
     let (sources, files) = ([target.source.clone()], [checked.recv().await.unwrap().version]);
     let age = || own_presence(&sources, &files)[0].validated.map(|age| age.as_secs());
     assert_eq!(age(), Some(0));

@@ -10,8 +10,10 @@ use forebay_cache::{CachedOptions, CachedVolume, Consistency, Policy};
 use forebay_fixtures::{HANG_TIMEOUT, apply, superuser};
 use forebay_vfs::{
     Credentials, NewObject, SeekWhat, SetAttributes, SourceError,
-    internal::{CachingVolume, Client},
-    volume::{FileAt, NameIn, Object, Volume},
+    volume::{
+        FileAt, NameIn, Object, Volume,
+        caching::{CachingVolume, Client},
+    },
 };
 
 use crate::shared::cluster::{Cluster, Member};
@@ -456,7 +458,7 @@ async fn owners_copy_of_a_small_file_gives_nfs3_readers_the_attribute_timeout() 
 async fn sole_writer_keeps_the_timeouts_of_readers() {
     for nodes in NODES {
         let cluster = read_mostly(nodes).await;
-        cluster.members.values().for_each(|member| forebay_cache::internal::set_sole_writer(&member.cached, true));
+        cluster.members.values().for_each(|member| member.cached.set_sole_writer(true));
         assert_eq!(calls_of_writers(&cluster).await, [].into(), "{nodes} nodes");
     }
 }

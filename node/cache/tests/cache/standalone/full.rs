@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 use forebay_cache::{CachedFile, CachedOptions, CachedVolume, Consistency, Policy};
 use forebay_fixtures::{apply, in_virtual_time, model::Content, superuser};
-use forebay_store::{Cache, CacheOptions, internal::parts::BLOCK};
+use forebay_store::{Cache, CacheOptions, parts::BLOCK};
 use forebay_vfs::volume::{Object, Volume};
 
 use crate::standalone::Bench;

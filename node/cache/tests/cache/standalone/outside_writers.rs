@@ -7,7 +7,7 @@ use forebay_cache::{CachedOptions, CachedVolume, Consistency, Policy};
 use forebay_fixtures::{apply, model::Content, superuser};
 use forebay_vfs::{
     SetAttributes, SourceError,
-    internal::{CachingVolume as _, Client},
+    volume::caching::{CachingVolume as _, Client},
 };
 use tokio::time::sleep;
 

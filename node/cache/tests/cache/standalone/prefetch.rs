@@ -8,7 +8,7 @@ use std::{
 
 use forebay_cache::{CachedOptions, CachedVolume, Consistency, Policy};
 use forebay_fixtures::{apply, superuser, user};
-use forebay_store::internal::parts::BLOCK;
+use forebay_store::parts::BLOCK;
 use forebay_vfs::{
     Credentials, FileKind, SourceError,
     volume::{Object, Volume},

@@ -26,7 +26,7 @@ const RECORDS_MAX: usize = 1 << 20;
 /// How long a file counts as recently written after its write delegation ended.
 const RECENT_WRITE_MS: u64 = 10_000;
 /// How long a mutation waits for a client whose home node has failed or does not respond for it.
-pub const ORPHAN_REVOKE_MS: u64 = forebay_vfs::internal::UNREACHABLE_HOLDER_WAIT_MS;
+pub const ORPHAN_REVOKE_MS: u64 = forebay_vfs::delegation::UNREACHABLE_HOLDER_WAIT_MS;
 /// If a client was not found missing for this long, it may have been reachable meanwhile, and the wait restarts.
 const ORPHAN_RESET_MS: u64 = 5_000;
 /// How long records count as incomplete after a possible loss: the longest client lease, four minutes.

@@ -7,8 +7,7 @@ use std::{
 
 use forebay_meta::{
     Reply as Applied,
-    internal::DEADLOCK,
-    state::{ByteRangeLock, FileKey, HostCall, HostChange, LockRefused, is_host_id},
+    state::{ByteRangeLock, DEADLOCK, FileKey, HostCall, HostChange, LockRefused, is_host_id},
 };
 use forebay_proto::{
     nfs3::nlm::{Call, Holder, LockArgs, Region, Reply, Status as Nlm, TestArgs, TestResult},

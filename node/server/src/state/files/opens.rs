@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use forebay_proto::nfs4::{ClientId, Stateid};
-use forebay_vfs::internal::Confirmation;
+use forebay_vfs::volume::caching::Confirmation;
 
 use super::{FileTable, Other, ShareBits, StateKey};
 

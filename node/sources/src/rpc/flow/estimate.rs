@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use forebay_vfs::internal::ASSUMED_RATE;
+use forebay_vfs::remote::ASSUMED_RATE;
 use tokio::time::Instant;
 
 use crate::rpc::lanes::Lane;

@@ -29,7 +29,7 @@ fn connection_to(running: &Running, call_timeout: Duration) -> impl Fn(&str) -> 
     let mut options = Nfs4Options::new("127.0.0.1", running.address.port(), "/", "forebay test");
     (options.call_timeout, options.reserved_port) = (call_timeout, false);
     let counters = |name: &str| Arc::new(SourceCounters::new(name));
-    let connection = Nfs4Connection::open(options, Arc::default(), counters(""));
+    let connection = Nfs4Connection::open(options, Arc::default(), counters(""), None);
     move |path| Nfs4Source::on(connection.clone(), path, counters(path))
 }
 
@@ -85,7 +85,7 @@ async fn unattended_calls_leave_a_source_idle() {
     let running = lab.start().await;
     let source = connection_to(&running, Duration::from_secs(60))("/data");
     let metered = MeteredSource::new(source, Budget::new(BudgetMode::None, None, 0.0), "test");
-    forebay_sources::internal::unattended(metered.root(&user(0))).await.unwrap();
+    forebay_sources::metered::unattended(metered.root(&user(0))).await.unwrap();
     assert_eq!(metered.idle_for(), None);
     metered.root(&user(0)).await.unwrap();
     assert!(metered.idle_for().is_some());

@@ -20,7 +20,6 @@ use parking_lot::Mutex;
 #[derive(Default)]
 struct Plan {
     calls: u64,
-    max_reads: u64,
     cut_before: u64,
     cut_after: u64,
     cut_after_next: Option<OpNumber>,
@@ -43,8 +42,7 @@ fn taps(link: &Control, plan: &Arc<Mutex<Plan>>) -> [Tap; 2] {
     let calls = by_record(move |record| {
         let (ops, mut plan) = (operations(record.clone()), plan.lock());
         let has = |operation| ops.iter().any(|op| op.number() == operation);
-        let reads = ops.iter().filter(|op| matches!(op, Op::Read(_) | Op::ReadPlus(_))).count();
-        (plan.calls, plan.max_reads) = (plan.calls + 1, plan.max_reads.max(reads as u64));
+        plan.calls += 1;
         if plan.calls == plan.cut_before {
             link.cut();
         }
@@ -141,10 +139,5 @@ impl Proxy {
     /// The number of calls seen.
     pub fn records(&self) -> u64 {
         self.plan.lock().calls
-    }
-
-    /// The largest number of READs in one COMPOUND.
-    pub fn max_reads(&self) -> u64 {
-        self.plan.lock().max_reads
     }
 }

@@ -7,13 +7,10 @@ use std::{sync::Arc, time::Instant};
 use bytes::Bytes;
 use forebay_sources::{
     counters::SourceCounters,
-    nfs4::{
-        Nfs4Options, Nfs4Source,
-        vector::{ReadAt, VectorClient, WriteAt},
-    },
+    nfs4::{Nfs4Options, Nfs4Source},
 };
 use forebay_vfs::{
-    Credentials, FileKind, NewObject, SeekWhat, SetAttributes, SetTime, Time, XattrSet,
+    FileKind, NewObject, SeekWhat, SetAttributes, SetTime, Time, XattrSet,
     remote::{LookupOptions, LookupTarget, RemoteSource},
 };
 
@@ -185,39 +182,6 @@ async fn extras(source: &Nfs4Source, dir: forebay_vfs::ObjectId, file: forebay_v
             .object
             .unwrap_err()
     );
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs a server, named by FOREBAY_TEST_NFS4"]
-async fn vectored_io_works_against_real_server() {
-    let (host, port, path) = target().expect("FOREBAY_TEST_NFS4 is host:port:/path");
-    let client =
-        VectorClient::connect(&host, port, &path, Credentials { uid: 0, gid: 0, groups: [].into() }).await.unwrap();
-    let name = |number: usize| format!("small-{}-{number}", std::process::id());
-    let writes: Vec<_> = (0..20)
-        .map(|number| WriteAt {
-            path: name(number),
-            offset: 0,
-            data: pattern(4096 + number)[number..].to_vec().into(),
-            create: Some(0o644),
-            sync: false,
-        })
-        .collect();
-    let mut before = client.counters().snapshot().round_trips;
-    let mut trips = || {
-        let now = client.counters().snapshot().round_trips;
-        now - std::mem::replace(&mut before, now)
-    };
-    for wrote in client.writev(&writes).await.unwrap() {
-        assert_eq!(wrote.unwrap().count, 4096);
-    }
-    println!("20 files written in {} compounds", trips());
-    let reads: Vec<_> = (0..20).map(|number| ReadAt { path: name(number), offset: 0, count: 4096 }).collect();
-    for (number, read) in client.readv(&reads).await.unwrap().into_iter().enumerate() {
-        assert!(read.unwrap().bytes == pattern(4096 + number)[number..], "file {number} is not what was written");
-    }
-    println!("20 files read in {} compounds", trips());
-    client.close().await;
 }
 
 /// Kill and restart the server manually during this test. No call may fail and no data may be lost.

@@ -59,7 +59,7 @@ async fn sessions_are_added_up_to_the_limit_and_end_with_a_fence_or_a_close() {
 
     bench.proxy.stall(true);
     let options = Nfs4Options { reserved_port: false, ..Nfs4Options::new("127.0.0.1", running.address.port(), "", "") };
-    fence(options, &[OWNER.into()], Arc::new(SourceCounters::new("fence"))).await.unwrap();
+    fence(options, &[OWNER.into()], Arc::new(SourceCounters::new("fence")), None).await.unwrap();
     assert_eq!(running.server.sessions.len(), 0);
     bench.proxy.stall(false);
 

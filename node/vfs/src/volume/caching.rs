@@ -1,28 +1,67 @@
-//! What the server, the cache and recovery share beyond the released interface. Unstable: this module is not covered
-//! by the compatibility promise.
+//! The operations that only a cache has.
 
-use std::fmt;
+use std::{
+    fmt,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use async_trait::async_trait;
 
-pub use crate::volume::internal::CachingVolume;
-use crate::{FileAttributes, Time};
+use super::{EntrySink, ListLimits, Object, Volume};
+use crate::{Credentials, FileAttributes, SourceError, Time, remote::OpenPin};
+
+type Result<T> = std::result::Result<T, SourceError>;
+
+/// A volume whose answers may be older than its source.
+#[async_trait]
+pub trait CachingVolume: Send + Sync {
+    /// The same cache, with the freshness that this kind of client needs.
+    fn view(&self, client: Client) -> Arc<dyn Volume>;
+
+    fn is_source_down(&self) -> bool;
+
+    /// Adds to the waits of the export's clients.
+    fn record_wait(&self, wait: ServerWait, time: Duration);
+
+    /// Revalidates a file for a lock. If the source has removed the file, the pin keeps it lockable.
+    async fn revalidate_to_lock(
+        &self,
+        user: &Credentials,
+        file: &Arc<dyn Object>,
+        kind: LockKind,
+    ) -> Result<Option<Box<dyn OpenPin>>>;
+
+    /// Revalidates a file for a call that `began` then, and may open it without an OPEN.
+    async fn open_statelessly(
+        &self,
+        user: &Credentials,
+        file: &Arc<dyn Object>,
+        by: Stateless,
+        began: Instant,
+    ) -> Result<StatelessOpen>;
+
+    /// Starts to confirm an OPEN that `began` then, if it was answered on that condition.
+    fn confirm_open(&self, user: &Credentials, file: &Arc<dyn Object>, began: Instant)
+    -> Option<Arc<dyn Confirmation>>;
+
+    /// Whether the policy lets this user's client use an object without calls.
+    fn may_delegate(&self, user: &Credentials, object: &dyn Object, is_write: bool) -> bool;
+
+    /// As [`Volume::read_directory`] with objects.
+    async fn list_statelessly(
+        &self,
+        user: &Credentials,
+        dir: &Arc<dyn Object>,
+        by: Stateless,
+        page: (u64, ListLimits),
+        sink: EntrySink<'_>,
+    ) -> Result<bool>;
+}
 
 /// A cache adds less than this to the change attribute of a tentative version, if that is a timestamp. It is half of the
 /// shortest clock tick, so that the values of different ticks never collide.
 pub const CHANGE_OFFSETS: u64 = 500_000;
-
-/// The bytes per second that a source is taken to deliver, as far as its replies do not show otherwise.
-pub const ASSUMED_RATE: f64 = 32e6;
-
-/// The machine name in a node's AUTH_SYS credentials, by which a source that is another Forebay recognises it.
-pub const MACHINE_NAME: &str = "forebay";
-
-/// The directory in an export's root that has the backups, and that clients do not see.
-pub const HIDDEN_DIRECTORY: &str = ".forebay";
-
-/// How long a file owner waits for an unreachable holder before it revokes a delegation.
-pub const UNREACHABLE_HOLDER_WAIT_MS: u64 = 15_000;
 
 /// What an export allows a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,5 +1,4 @@
-//! Asks whether a cluster runs, for a node that is about to continue it. Unstable: this module is not covered by the
-//! compatibility promise.
+//! Asks whether a cluster runs, for a node that is about to continue it.
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 

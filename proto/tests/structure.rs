@@ -1,8 +1,6 @@
 //! Checks that no crate has an import cycle among its modules, so that modules can be read in dependency order. Cargo
 //! already rejects cycles between crates. The test is in this crate because it is built first.
 
-mod public_api;
-
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
@@ -19,7 +17,6 @@ struct Module {
     /// Re-exports as (local name, original path). The name `*` denotes a glob.
     re_exports: Vec<(String, Vec<String>)>,
     names: Vec<Vec<String>>,
-    public: Vec<String>,
 }
 
 /// The modules of one crate, by their paths from its root.
@@ -85,7 +82,6 @@ impl Modules {
         let mut module = Module::default();
         for item in items {
             module.items.extend(name_of(&item));
-            module.public.extend(public_api::names(&item));
             match item {
                 Item::Mod(child) if !is_test(&child.attrs) => {
                     let name = child.ident.to_string();

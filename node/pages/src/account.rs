@@ -1,4 +1,4 @@
-//! The accounts of the memory that buffers hold. Unstable: this module is not covered by the compatibility promise.
+//! The accounts of the memory that buffers hold.
 //!
 //! An [`Account`] has one limit for the whole node. Each user, such as an export, draws on it through a
 //! [child](Account::child) with a lower limit. One whose buffers are stuck therefore leaves the rest to the others, and the

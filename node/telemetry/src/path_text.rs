@@ -1,38 +1,6 @@
-//! What the node needs of telemetry beyond its released interface. Unstable: this module is not covered by the
-//! compatibility promise.
+//! Paths as text, for JSON.
 
-use std::{fmt::Write as _, time::Duration};
-
-pub use crate::trace::notes::Notes;
-use crate::trace::{Call, with_notes};
-
-/// The target of the audit log's lines, which no log filter hides.
-pub const AUDIT_TARGET: &str = "forebay_audit";
-
-/// Notes that the current call has waited.
-pub fn note_wait(cause: &'static str, time: Duration) {
-    with_notes(|notes| notes.add_wait(cause, time));
-}
-
-/// Notes the tier that the current call's data comes from.
-pub fn note_tier(tier: &'static str) {
-    with_notes(|notes| notes.tier = Some(tier));
-}
-
-/// What has been noted since the current call began, or since this was last called in it.
-pub fn take_notes() -> Notes {
-    with_notes(std::mem::take).unwrap_or_default()
-}
-
-/// The time of the waits that [`take_notes`] would return.
-pub fn noted_time() -> Duration {
-    with_notes(|notes| notes.waited()).unwrap_or_default()
-}
-
-/// The ID that the current call has in the log.
-pub fn call_id() -> Option<u64> {
-    Call::current().map(|call| call.to_wire().0)
-}
+use std::fmt::Write as _;
 
 /// A path as text. No path contains NUL, so NUL and two hexadecimal digits stand for a byte that is not UTF-8.
 pub fn encode_path(path: &[u8]) -> String {
