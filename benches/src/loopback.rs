@@ -11,13 +11,10 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, bail};
-use forebay_fixtures::link::Link;
 
 use crate::{
-    client::REPLY_TIMEOUT,
     process::{ChildGuard, Scratch},
     servers::free_address,
-    summary::median,
 };
 
 /// iperf3's default for TCP.
@@ -131,13 +128,6 @@ fn receive(mut stream: TcpStream) -> Result<f64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn round_trip_includes_emulated_link_delay() {
-        let slow = exchange(Some((Duration::from_millis(20), 0)), 100, 4096, 3).unwrap();
-        let direct = exchange(None, 100, 4096, 51).unwrap();
-        assert!(slow >= Duration::from_millis(20) && direct < slow, "{slow:?} {direct:?}");
-    }
 
     #[test]
     fn loopback_throughput_is_measured_with_two_threads() {

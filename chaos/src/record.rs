@@ -189,8 +189,6 @@ pub struct Record {
     pub pnfs_reads: (u64, u64),
     /// Files that light clients read from their own cache under a delegation.
     pub delegated_reads: u64,
-    /// Files that light clients closed with unflushed data under a write delegation.
-    pub delegated_writes: u64,
     /// Connection events, with time and client.
     pub connection_events: Vec<(u64, u16, ConnectionEvent)>,
     /// Append logs, once the run is over.

@@ -2,10 +2,7 @@
 
 use std::sync::Arc;
 
-use forebay_proto::nfs4::{
-    FileHandle, OpReply, Stateid, Status, open,
-    ops::open::{OpenDelegation, SpaceLimit},
-};
+use forebay_proto::nfs4::{FileHandle, Stateid, Status, open};
 
 use super::{
     cell::{Cell, RECORD, record_bytes, record_of},
@@ -295,10 +292,9 @@ impl Agent {
         Ok(())
     }
 
-    /// Creates files, buffers their data as far as a write delegation allows, and has another client read some.
-    pub(super) async fn buffering_writer(&mut self, share: Share, other: Mount) -> Result<()> {
+    /// Creates files, and has another client read each.
+    pub(super) async fn creating_writer(&mut self, share: Share, other: Mount) -> Result<()> {
         let (client, directory) = (self.client()?, self.directory(share, "output").await?);
-        let callbacks = &client.transport.callbacks;
         while self.pause(300..900).await {
             let (stamp, opened_us) = (self.world.stamp(), self.world.now_us());
             let name = format!("frame-{stamp}");
@@ -306,41 +302,13 @@ impl Agent {
             ops.extend(describe_ops().into_iter().chain([ops::close(Stateid::CURRENT)]));
             let replies = compound(&client, ops).await?;
             let file = File { share, opened: parse_opened(&replies)?, opened_us };
-            let delegation = replies.iter().find_map(|reply| match reply {
-                OpReply::Open(Ok(open)) => Some(&open.delegation),
-                _ => None,
-            });
-            let Some(OpenDelegation::Write(delegation)) = delegation else {
-                self.write(&file, 0).await?;
-                continue;
-            };
-            let may_buffer = matches!(delegation.space_limit, SpaceLimit::Size(RECORD..));
-            callbacks.add_delegation(
-                file.opened.handle.clone(),
-                delegation.stateid,
-                may_buffer.then(|| record_bytes(stamp)),
-            );
-            if !may_buffer {
-                self.write(&file, 0).await?;
-                continue;
-            }
-            self.mutate(&[(file.location(Cell::Record(0)), Effect::Buffered(stamp))], async { Ok(()) }).await?;
-            match self.random.below(4) {
-                0 => callbacks.flush_all(),
-                1 => {
-                    let value = other.read(&other.open(&directory, &name).await?.handle, 0).await?;
-                    if value != Some(stamp) {
-                        let error =
-                            format!("{}/output/{name}: another client read {value:?} after the close", share.path());
-                        self.world.log.lock().errors.push((self.world.now_us(), error));
-                    }
-                }
-                _ => {}
+            if self.write(&file, 0).await?
+                && other.read(&other.open(&directory, &name).await?.handle, 0).await?.is_none()
+            {
+                let error = format!("{}/output/{name}: another client read nothing after the write", share.path());
+                self.world.log.lock().errors.push((self.world.now_us(), error));
             }
         }
-        callbacks.flush_all();
-        // The flush runs in the background and needs the client.
-        tokio::time::sleep(std::time::Duration::from_secs(3)).await;
         Ok(())
     }
 }

@@ -167,14 +167,13 @@ impl<'a> Checker<'a> {
     /// Compares the WRITEs and truncations of one file with what happened at the source, and with its final content.
     fn writes(&mut self, mutations: &[&Mutation]) {
         let value = |mutation: &Mutation| match mutation.effect {
-            Effect::Value(value) | Effect::Buffered(value) => Some(value),
+            Effect::Value(value) => Some(value),
             Effect::Lock | Effect::Renamed => None,
         };
         let Some(last) = mutations.last().filter(|last| value(last).is_some()) else { return };
         let versions = self.versions(&last.location);
         let explains = |mutation: &Mutation, version: &Version| {
-            let is_buffered = matches!(mutation.effect, Effect::Buffered(_));
-            let is_in_time = mutation.during_us.contains(&version.at_us) || is_buffered;
+            let is_in_time = mutation.during_us.contains(&version.at_us);
             is_in_time && version.origin == Origin::Cache && mutation.location.cell.of(version) == value(mutation)
         };
         for pair in versions.windows(2) {

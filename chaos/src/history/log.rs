@@ -32,8 +32,6 @@ pub(super) struct Observation {
 pub(super) enum Effect {
     /// WRITE or truncation. A file is mutated by one client only, one call at a time.
     Value(u64),
-    /// A write buffered under a write delegation, which reaches the source later.
-    Buffered(u64),
     /// An exclusive creation of the name.
     Lock,
     /// RENAME to or from the name.

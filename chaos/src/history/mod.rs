@@ -139,7 +139,6 @@ fn report(seed: u64, world: &World) -> Report {
         ("delegated reads", log.observations.iter().filter(|observation| observation.is_delegated).count() as u64),
         ("reads by layout", world.clock.with_record(|record| record.pnfs_reads.0)),
         ("writes", acknowledged(|effect| matches!(effect, Effect::Value(_)))),
-        ("buffered writes", acknowledged(|effect| matches!(effect, Effect::Buffered(_)))),
         ("locks", acknowledged(|effect| effect == Effect::Lock)),
         ("renames", acknowledged(|effect| effect == Effect::Renamed) / 2),
     ];

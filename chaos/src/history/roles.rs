@@ -30,7 +30,7 @@ enum Role {
     ContestedWriter,
     Publisher(Share),
     Locker(Share, u64),
-    BufferingWriter(Share),
+    CreatingWriter(Share),
 }
 
 /// Each role, with the NFS version of its mount.
@@ -47,7 +47,7 @@ fn roles() -> Vec<(Role, u8)> {
     }
     roles.extend((0..LOCKERS).map(|number| (Role::Locker(Share::ALL[number as usize % 2], number), version(number))));
     for share in [Share::Fine, Share::Coarse] {
-        roles.extend([(Role::Publisher(share), 4), (Role::BufferingWriter(share), 4)]);
+        roles.extend([(Role::Publisher(share), 4), (Role::CreatingWriter(share), 4)]);
     }
     roles
 }
@@ -93,9 +93,9 @@ async fn run_role(agent: &mut Agent, role: Role, number: u16, options: ConnectOp
         Role::ContestedWriter => agent.contested_writer().await,
         Role::Publisher(share) => agent.publisher(share).await,
         Role::Locker(share, number) => agent.locker(share, number).await,
-        Role::BufferingWriter(share) => {
+        Role::CreatingWriter(share) => {
             let other = Client::mount(number + SECOND_MOUNT_OFFSET, options, LEASE, agent.world.clock.clone()).await;
-            agent.buffering_writer(share, Mount::V4(other)).await
+            agent.creating_writer(share, Mount::V4(other)).await
         }
     }
 }

@@ -7,10 +7,8 @@ pub fn check(record: &Record) -> Verdict {
     match (&record.wrong_blocks[..], record.blocks_checked) {
         ([], 0) => Verdict::Inconclusive("no block was read".into()),
         ([], checked) => {
-            let (read, written) = (record.delegated_reads, record.delegated_writes);
-            Verdict::Holds(format!(
-                "{checked} blocks verified, including {read} files read and {written} written under delegations"
-            ))
+            let read = record.delegated_reads;
+            Verdict::Holds(format!("{checked} blocks verified, including {read} files read under delegations"))
         }
         (wrong, checked) => Verdict::Broken(format!("of {checked} blocks {}", first_few(wrong))),
     }

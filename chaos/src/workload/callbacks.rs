@@ -24,8 +24,6 @@ struct Delegation {
     stateid: Stateid,
     /// The whole file, once it has been read.
     data: Option<Arc<Vec<Bytes>>>,
-    /// Dirty data that has not been flushed.
-    dirty: Option<Bytes>,
 }
 
 /// A delegation to return.
@@ -33,8 +31,6 @@ struct Delegation {
 pub(crate) struct DelegationReturn {
     pub stateid: Stateid,
     pub handle: FileHandle,
-    /// Dirty data to flush before DELEGRETURN.
-    pub dirty: Option<Bytes>,
 }
 
 /// One client's callback state.
@@ -82,28 +78,14 @@ impl Callbacks {
         self.layout_recalls.subscribe()
     }
 
-    /// Records a new delegation, with any dirty data buffered under it.
-    pub fn add_delegation(&self, handle: FileHandle, stateid: Stateid, dirty: Option<Bytes>) {
-        self.delegations.lock().insert(handle, Delegation { stateid, data: None, dirty });
+    /// Records a new delegation.
+    pub fn add_delegation(&self, handle: FileHandle, stateid: Stateid) {
+        self.delegations.lock().insert(handle, Delegation { stateid, data: None });
     }
 
-    /// Whether the client has unflushed data for the file.
-    pub fn is_dirty(&self, handle: &FileHandle) -> bool {
-        self.delegations.lock().get(handle).is_some_and(|delegation| delegation.dirty.is_some())
-    }
-
-    /// Queues every delegation with dirty data to be flushed and returned.
-    pub fn flush_all(&self) {
-        let is_dirty = |_: &FileHandle, delegation: &mut Delegation| delegation.dirty.is_some();
-        self.delegations
-            .lock()
-            .extract_if(is_dirty)
-            .for_each(|(handle, delegation)| self.queue_return(handle, delegation));
-    }
-
-    fn queue_return(&self, handle: FileHandle, Delegation { stateid, dirty, .. }: Delegation) {
+    fn queue_return(&self, handle: FileHandle, Delegation { stateid, .. }: Delegation) {
         // The client may have been dropped.
-        let _ = self.returns.send(DelegationReturn { stateid, handle, dirty });
+        let _ = self.returns.send(DelegationReturn { stateid, handle });
     }
 
     /// Caches a file's complete contents, if the client still holds its delegation.

@@ -201,12 +201,12 @@ impl Client {
 
     /// Opens a file for reading and accepts a read delegation.
     pub async fn open_delegated(&self, path: &str) -> Result<Arc<Open>, Status> {
-        self.open_with(None, path, open::ACCESS_READ, false, None).await
+        self.open_with(None, path, open::ACCESS_READ, false).await
     }
 
     /// Opens a file without a delegation. If `create`, creates it when it does not exist.
     pub async fn open(&self, path: &str, access: u32, create: bool) -> Result<Arc<Open>, Status> {
-        self.open_with(None, path, access | open::WANT_NO_DELEG, create, None).await
+        self.open_with(None, path, access | open::WANT_NO_DELEG, create).await
     }
 
     /// Like [`Client::open`], for a name in a known directory.
@@ -217,26 +217,19 @@ impl Client {
         access: u32,
         create: bool,
     ) -> Result<Arc<Open>, Status> {
-        self.open_with(Some(directory), name, access | open::WANT_NO_DELEG, create, None).await
+        self.open_with(Some(directory), name, access | open::WANT_NO_DELEG, create).await
     }
 
-    /// Creates, writes and closes a file, buffering the data if a delegation is granted. Returns whether it succeeded.
-    pub async fn write_delegated(&self, path: &str, data: Bytes) -> bool {
-        let Ok(open) = self.open_with(None, path, open::ACCESS_BOTH, true, Some(data.clone())).await else {
+    /// Creates, writes and closes a file. Returns whether it succeeded.
+    pub async fn write_new(&self, path: &str, data: Bytes) -> bool {
+        let Ok(open) = self.open_with(None, path, open::ACCESS_BOTH, true).await else {
             return false;
         };
-        let succeeded = self.transport.callbacks.is_dirty(&open.handle) || {
-            let write =
-                || vec![ops::putfh(&open.handle), ops::write(open.stateid(), 0, data.clone(), StableHow::FileSync)];
-            self.call(Kind::Write, Some(&open), write).await.status() == Status::Ok
-        };
+
+        let write = || vec![ops::putfh(&open.handle), ops::write(open.stateid(), 0, data.clone(), StableHow::FileSync)];
+        let succeeded = self.call(Kind::Write, Some(&open), write).await.status() == Status::Ok;
         self.close(open).await;
         succeeded
-    }
-
-    /// Flushes all buffered data and returns those delegations.
-    pub fn flush_all(&self) {
-        self.transport.callbacks.flush_all();
     }
 
     async fn open_with(
@@ -245,7 +238,6 @@ impl Client {
         path: &str,
         access: u32,
         create: bool,
-        dirty: Option<Bytes>,
     ) -> Result<Arc<Open>, Status> {
         let owner = format!("open {}", self.next_owner.fetch_add(1, Ordering::Relaxed));
         let (directory, name) = path.rsplit_once('/').unwrap_or(("", path));
@@ -267,8 +259,7 @@ impl Client {
                 }
                 OpReply::GetFh(Ok(found)) => {
                     if let Some(delegation) = delegation {
-                        self.recorder.with_record(|record| record.delegated_writes += u64::from(dirty.is_some()));
-                        self.transport.callbacks.add_delegation(found.handle.clone(), delegation, dirty.clone());
+                        self.transport.callbacks.add_delegation(found.handle.clone(), delegation);
                     }
                     let stateid = Mutex::new(stateid.ok_or(Status::ServerFault)?);
                     let handle = found.handle.clone();
@@ -321,17 +312,10 @@ impl Client {
     }
 }
 
-/// Flushes and returns the delegations queued in `returns`.
+/// Returns the delegations queued in `returns`.
 async fn return_delegations(client: Weak<Client>, mut returns: mpsc::UnboundedReceiver<DelegationReturn>) {
-    while let Some(DelegationReturn { stateid, handle, dirty }) = returns.recv().await {
+    while let Some(DelegationReturn { stateid, handle }) = returns.recv().await {
         let Some(client) = client.upgrade() else { return };
-        if let Some(data) = dirty {
-            let write = || vec![ops::putfh(&handle), ops::write(stateid, 0, data.clone(), StableHow::FileSync)];
-            let status = client.call_with_retry(None, write).await.status();
-            if status != Status::Ok {
-                client.record_error("WRITE of buffered data", status);
-            }
-        }
         let returned = client.call_with_retry(None, || vec![ops::putfh(&handle), ops::delegreturn(stateid)]).await;
         if returned.status() == Status::DelegRevoked {
             client.call_with_retry(None, || vec![ops::free_stateid(stateid)]).await;

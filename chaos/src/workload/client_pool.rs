@@ -12,9 +12,7 @@ use anyhow::{Context, Result};
 use rustls::ClientConfig;
 use tokio::{runtime::Runtime, task::JoinSet};
 
-use super::{
-    ConnectOptions, append::Log, client::Client, corpus::Corpus, locks, names, write_delegations::ClosedFiles,
-};
+use super::{ConnectOptions, append::Log, client::Client, closed_files::ClosedFiles, corpus::Corpus, locks, names};
 use crate::{
     lab::{
         cluster::{Cluster, light_address},

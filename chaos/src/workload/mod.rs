@@ -9,6 +9,7 @@ pub mod block;
 pub(crate) mod callbacks;
 pub mod client;
 pub mod client_pool;
+pub mod closed_files;
 pub mod corpus;
 pub mod encryption;
 pub mod kernels;
@@ -18,6 +19,5 @@ pub mod ops;
 pub(crate) mod pnfs;
 pub(crate) mod session;
 pub(crate) mod transport;
-pub mod write_delegations;
 
 pub use transport::ConnectOptions;

@@ -150,8 +150,6 @@ pub(super) async fn exchange_id(
     }
 }
 
-/// The implementation ID. Servers grant no write delegations without one, because old kernels cannot survive their
-/// loss.
 fn implementation() -> ImplementationId {
     let [domain, name] = ["forebay.invalid", "light client"].map(|word| LimitedOpaque::new(word).unwrap_or_default());
     ImplementationId { domain, name, date: NfsTime::default() }

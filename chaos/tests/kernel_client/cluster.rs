@@ -10,21 +10,14 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use forebay_chaos::lab::{
-    kernel::Kernel,
     net::Net,
     run,
-    server::{Behind, Export, NODES, Server},
+    server::{Behind, NODES, Server},
     traffic_counter::TrafficCounter,
 };
 use forebay_proto::cluster::STRIPE_BYTES;
 
 use super::{Tree, WRITER, acknowledged, check_outcome, client, pair_at, plain_export, stop_writer, wait_for_acks};
-
-/// An export whose clients may close files without a flush.
-fn export_without_quotas(directory: &Path) -> Vec<Export> {
-    let options = "rw,no_root_squash,delegations=on,source_quotas=none";
-    vec![Export { name: "/data", directory: directory.into(), options }]
-}
 
 /// Locks and writes are coherent across nodes: record locks, `flock`, and a database that both clients update.
 /// `FOREBAY_INCREMENTS` sets the number of transactions per client.
@@ -38,71 +31,6 @@ fn two_clients_of_two_nodes_lock_and_share_a_database() -> Result<()> {
     let increments = std::env::var("FOREBAY_INCREMENTS").ok().and_then(|text| text.parse().ok()).unwrap_or(40);
     pair_at(&net, ports, increments)?;
     server.terminate()?;
-    Ok(())
-}
-
-/// Linux 6.12 closes files unflushed under write delegations. A reader at another node must see them complete.
-#[test]
-fn closed_file_with_write_delegation_is_complete_on_another_node() -> Result<()> {
-    const FILES: usize = 40;
-    let net = Net::create()?;
-    let tree = Tree::create()?;
-    let data = tree.directory("data", 0o777)?;
-    let mut server = Server::start_in_cluster(&net, export_without_quotas(&data), 10, Behind::Forebay, 0)?;
-    let boot = |role: &str, kernel: Kernel| {
-        let guest = client(&net, include_str!("../guest/ahead.sh")).variable("ROLE", role).variable("FILES", FILES);
-        let port = server.nfs_address_of(usize::from(role == "reader")).port();
-        guest.variable("PORT", port).kernel(kernel).limit(Duration::from_secs(300)).boot(&net)
-    };
-    let (mut writer, mut reader) = (boot("writer", Kernel::V6_12)?, boot("reader", Kernel::UserMode)?);
-    reader.wait_for("MARK ready")?;
-    writer.wait_for("MARK closed")?;
-    reader.signal("closed")?;
-    reader.wait_for("MARK changed")?;
-    writer.signal("changed")?;
-    check_outcome("the writer", writer.wait()?)?;
-    check_outcome("the reader", reader.wait()?)?;
-    let recalled: u64 =
-        (0..NODES).map(|node| server.counter(node, "forebay_delegations_recalled_total")).sum::<Result<_>>()?;
-    ensure!(recalled >= FILES as u64 / 2, "most files were flushed before any recall: {recalled} recalls");
-    server.terminate()?;
-    Ok(())
-}
-
-/// The delegations and unflushed data of a Linux 6.12 client survive the failure of its home node.
-#[test]
-fn write_delegations_survive_a_failover() -> Result<()> {
-    const FILES: usize = 20;
-    let net = Net::create()?;
-    let tree = Tree::create()?;
-    let data = tree.directory("data", 0o777)?;
-    let mut server = Server::start_in_cluster(&net, export_without_quotas(&data), 60, Behind::Forebay, 0)?;
-    let switch = net.link_to(server.nfs_address_of(0))?;
-    let boot = |role: &str, kernel: Kernel, port: u16| {
-        let guest =
-            client(&net, include_str!("../guest/ahead-failover.sh")).variable("ROLE", role).variable("FILES", FILES);
-        guest.variable("PORT", port).kernel(kernel).limit(Duration::from_secs(300)).boot(&net)
-    };
-    let mut writer = boot("writer", Kernel::V6_12, switch.address.port())?;
-    let mut reader = boot("reader", Kernel::UserMode, server.nfs_address_of(2).port())?;
-    reader.wait_for("MARK ready")?;
-    writer.wait_for("MARK written")?;
-    let held = server.counter(0, "forebay_delegations{kind=\"write\"}")?;
-    ensure!(held > FILES as u64, "the writer has only {held} write delegations");
-    ensure!(fs::read(data.join("held"))?.is_empty(), "the writer has no dirty data");
-    server.kill9()?;
-    switch.switch_to(server.nfs_address_of(1));
-    writer.signal("killed")?;
-    writer.wait_for("MARK closed")?;
-    reader.signal("closed")?;
-    reader.wait_for("MARK changed")?;
-    writer.signal("changed")?;
-    check_outcome("the writer", writer.wait()?)?;
-    check_outcome("the reader", reader.wait()?)?;
-    let count = |name| (1..NODES).map(|node| server.counter(node, name)).sum::<Result<u64>>();
-    ensure!(count("forebay_delegations_recalled_total")? >= FILES as u64, "the delegations did not follow the writer");
-    ensure!(count("forebay_delegations_revoked_total")? == 0, "the writer has lost a delegation");
-    ensure!(fs::read_to_string(data.join("held"))? == "unsent\nalso unsent\n", "dirty data did not reach the source");
     Ok(())
 }
 

@@ -290,10 +290,7 @@ async fn render(State(state): State<Admin>) -> String {
     let (clients, _) = state.server.clients.lock().counts();
     ::metrics::gauge!("forebay_nfs_opens").set(opens as f64);
     ::metrics::gauge!("forebay_nfs_locks").set(locks as f64);
-    let (read_delegations, write_delegations) = state.server.files.delegations();
-    for (kind, count) in [("read", read_delegations), ("write", write_delegations)] {
-        ::metrics::gauge!("forebay_delegations", "kind" => kind).set(count as f64);
-    }
+    ::metrics::gauge!("forebay_delegations", "kind" => "read").set(state.server.files.delegations() as f64);
     ::metrics::gauge!("forebay_nfs_clients").set(clients as f64);
     ::metrics::gauge!("forebay_nfs3_clients").set(state.server.traffic.nfs3_clients() as f64);
     ::metrics::gauge!("forebay_nfs_sessions").set(state.server.sessions.len() as f64);

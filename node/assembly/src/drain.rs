@@ -17,8 +17,6 @@ use crate::{
 
 /// The time that leaving the quorum and the final backup each get, even if the drain has none left.
 const LEAVE_TIME_MIN: Duration = Duration::from_secs(3);
-/// How long clients get to flush what they have written under delegations, within a quarter of the drain's time.
-const RECALL_TIME: Duration = Duration::from_secs(10);
 /// How long the node waits for its audit log. A standalone node's clients wait meanwhile.
 const AUDIT_TIME: Duration = Duration::from_secs(2);
 /// Lets `forebay drain`, which polls twice in this time, see what was not moved.
@@ -56,10 +54,6 @@ impl Node {
         let returns = self.services.has_persistent_disks == Some(true) && !departure.is_for_good;
         let is_stop = returns && cluster.as_ref().is_some_and(|cluster| cluster.declare_stop());
         if let Some(cluster) = cluster {
-            // All nodes may be stopping, and no record of a delegation outlasts them.
-            if timeout(RECALL_TIME.min(time / 4), server.recall_write_delegations()).await.is_err() {
-                tracing::warn!("some clients have not returned their write delegations, and may have unsent data");
-            }
             self.withdraw(cluster, departure, deadline).await;
         }
         self.stop_listening.cancel();

@@ -179,7 +179,11 @@ async fn assemble(
             if let Some((fleet, transfers)) = fleet.clone().zip(transfers.clone()) {
                 cluster.run(storage::copy_out_when_at_risk(fleet, transfers));
             }
-            (server.clone(), transfers, Exports::start(cluster, server, network.clone()))
+            let exports = Exports::start(cluster, server.clone(), network.clone());
+            if let Some(coherence) = network.coherence() {
+                exports.withdraw_write_delegations(cluster, coherence).await?;
+            }
+            (server, transfers, exports)
         }
     };
     server.set_id_map(network.id_map().clone());

@@ -117,17 +117,6 @@ enum Provenance {
     Unordered,
 }
 
-/// The result of comparing the pre-operation change attributes of mutations with the cached one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum PreOpCheck {
-    Pending,
-    /// No mutation of the current overlapping group has found the cached value so far. The first one executed must.
-    Mismatch,
-    Match,
-    /// A group ended with a mismatch: the object had been changed at the source.
-    OutOfBandChange,
-}
-
 /// An object's identity at the source and in the cache.
 #[derive(Clone, Copy, Debug)]
 pub struct FileIdentity {
@@ -172,7 +161,6 @@ pub struct FileState {
     /// If data or dentries were carried across mutations: milliseconds from the first of those to `asked`. Else 0.
     carried_ms: u16,
     provenance: Provenance,
-    pre_op_check: PreOpCheck,
     access: Option<Box<AccessEntries>>,
     cold: Option<Box<ColdState>>,
 }
@@ -245,7 +233,6 @@ impl CachedFile {
             listed_at: 0,
             carried_ms: 0,
             provenance: Provenance::Complete,
-            pre_op_check: PreOpCheck::Pending,
             access: None,
             cold: dentries.map(|dentries| Box::new(ColdState { dentries: Some(dentries), ..ColdState::default() })),
         };
@@ -414,24 +401,6 @@ impl FileState {
     /// The cached attributes, however old, if they include the effect of all of this node's mutations.
     pub(crate) fn last_attributes(&self) -> Option<&FileAttributes> {
         (self.provenance == Provenance::Complete && self.changing == 0).then_some(&self.attributes)
-    }
-
-    /// Whether a mutation since the previous call has found that the object was changed at the source.
-    pub(crate) fn take_out_of_band_change(&mut self) -> bool {
-        let was_found = self.pre_op_check == PreOpCheck::OutOfBandChange;
-        if was_found {
-            self.pre_op_check = PreOpCheck::Pending;
-        }
-        was_found
-    }
-
-    /// Records whether a mutation found its [`FileState::expected_change`].
-    pub(crate) fn check_pre_op(&mut self, matches: bool) {
-        self.pre_op_check = match self.pre_op_check {
-            PreOpCheck::Pending | PreOpCheck::Mismatch if matches => PreOpCheck::Match,
-            PreOpCheck::Pending => PreOpCheck::Mismatch,
-            decided => decided,
-        };
     }
 
     /// When the attributes expire for [`Freshness::Timeout`]; `None` if they are already invalid.

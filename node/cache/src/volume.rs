@@ -4,7 +4,7 @@
 use std::{
     pin::{Pin, pin},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use async_trait::async_trait;
@@ -310,21 +310,9 @@ impl Volume for CachedVolume {
         Ok(replies.into_iter().map(|reply| reply.and_then(|reply| reply.object).map(drop)).collect())
     }
 
-    fn attribute_timeout(&self) -> Duration {
-        self.0.policy().max_timeout(FileKind::Regular)
-    }
-
     async fn attributes_at_source(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<FileAttributes> {
         let file = downcast(&**object)?;
         self.on(user, file, self.0.attributes.attributes_at_source(user, file)).await
-    }
-
-    fn take_out_of_band_change(&self, object: &dyn Object) -> bool {
-        downcast::<CachedFile>(object).is_ok_and(|file| file.state().take_out_of_band_change())
-    }
-
-    async fn quota_available(&self, user: &Credentials, file: &Arc<dyn Object>) -> Result<Option<u64>> {
-        self.0.context.remote.quota_available(&crate::for_client(user), &downcast::<CachedFile>(&**file)?.id()).await
     }
 
     async fn space(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<SpaceAttributes> {
@@ -362,22 +350,20 @@ impl Volume for CachedVolume {
         }
     }
 
-    fn allows_delegation(&self, object: &dyn Object, is_write: bool) -> bool {
+    fn allows_delegation(&self, object: &dyn Object) -> bool {
         // A mutation through another filehandle would not recall it, and a holder opens the file without a revalidation.
         let is_servable = |file: &CachedFile| {
             let state = file.state();
-            is_write
-                || file.kind() != FileKind::Regular
-                || state.attributes.links <= 1 && self.0.data.is_whole(file, &state)
+            file.kind() != FileKind::Regular || state.attributes.links <= 1 && self.0.data.is_whole(file, &state)
         };
         !self.0.is_overlapping() && downcast(object).is_ok_and(is_servable)
     }
 
-    fn keeps_delegation(&self, object: &dyn Object, is_write: bool) -> bool {
+    fn keeps_delegation(&self, object: &dyn Object) -> bool {
         // Other nodes than the owner keep data only briefly, and obtain the same version again from the owner.
         match downcast::<CachedFile>(object) {
             Ok(file) if !self.0.context.ownership.is_owner(file.cluster_key()) => !self.0.is_overlapping(),
-            _ => self.allows_delegation(object, is_write),
+            _ => self.allows_delegation(object),
         }
     }
 

@@ -41,8 +41,6 @@ struct Mutation<'a> {
     file: &'a CachedFile,
     ticket: u64,
     began: Instant,
-    /// See [`super::file::FileState::expected_change`].
-    expected: Option<u64>,
     /// The resulting version, if the mutation has left the data alone.
     unchanged: Option<u64>,
     is_pending: bool,
@@ -56,18 +54,14 @@ impl<'a> Mutation<'a> {
         // Numbered under the lock, so that the later of two mutations of an object has the higher number.
         let ticket = source.attributes.next_mutation_seq();
         state.begin_mutation(ticket);
-        let expected = state.expected_change();
         drop(state);
-        Self { source, file, ticket, began: Instant::now(), expected, unchanged: None, is_pending: true }
+        Self { source, file, ticket, began: Instant::now(), unchanged: None, is_pending: true }
     }
 
     /// Checks the pre-operation change attribute in the source's reply. Returns whether cached content may be carried
     /// across this mutation.
     fn check_pre_op(&self, before: Option<u64>) -> bool {
-        let mut state = self.file.state();
-        if let Some(expected) = self.expected {
-            state.check_pre_op(before.is_none_or(|before| before == expected));
-        }
+        let state = self.file.state();
         state.is_only_mutation(self.ticket, before) && state.may_carry(self.began, &self.source.policy())
     }
 

@@ -219,7 +219,7 @@ impl Coherence {
         cluster.register(Topic::Invalidation, coherence.invalidation_handler());
         cluster.register(Topic::Expiry, coherence.expiry_handler());
         cluster.register(Topic::Inheritance, coherence.inheritance_handler());
-        // Last, because peers take a node that serves only this topic for one of an earlier release.
+        // Last, because 0.3.0 takes a node that serves only this topic for one without the others.
         cluster.register(Topic::Files, Arc::new(FilesHandler(coherence.clone())));
         let (runner, guard) = (coherence.clone(), CloseOnDrop(coherence.clone()));
         let (view, lease) = (cluster.view.clone(), cluster.lease.clone());
@@ -422,15 +422,7 @@ impl Coherence {
     /// Decides whether `from`, which uses the ring of `epoch`, gets a grant with the response to request `number`.
     pub fn grant(&self, from: NodeId, epoch: u64, key: FileKey, number: u64) -> Grant {
         let now = self.now();
-        let mut inner = self.inner.write();
-        let granted = inner.owner.grant(from, epoch, key, number, now);
-        // Checked under `inner`, so that a concurrent registration of a write delegation sees this grant.
-        let is_write_delegated = self.registry.has_write_delegation(key, None);
-        if is_write_delegated && matches!(granted, Grant::Believe { .. }) {
-            inner.owner.grant_dropped(from, key, u64::MAX);
-            return Grant::Once;
-        }
-        granted
+        self.inner.write().owner.grant(from, epoch, key, number, now)
     }
 
     /// Begins an attribute request. Returns `None` while this node is mutating the object.
@@ -558,7 +550,6 @@ impl Coherence {
             self.send_returns();
             if round.is_multiple_of(CLIENT_SWEEP_TICKS) {
                 self.prune_clients();
-                tokio::spawn(self.clone().refresh_write_hint());
             }
             let now = self.now();
             let owners = self.inner.write().holder.heartbeats_due(now);

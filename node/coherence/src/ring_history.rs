@@ -119,13 +119,6 @@ impl RingHistory {
         self.latest().map(|ring| ring.file_owner(key))
     }
 
-    /// Returns an object's registry replicas in each ring since the last converged one, oldest first. Returns `None` if
-    /// the history has no converged ring.
-    pub fn replicas_since_converged(&self, key: FileKey) -> Option<Vec<Vec<NodeId>>> {
-        let converged = self.history.iter().rposition(|entry| entry.converged_at.is_some())?;
-        Some(self.history.range(converged..).map(|entry| replicas(&entry.ring, key).collect()).collect())
-    }
-
     /// Records that the current ring has converged.
     pub fn mark_converged(&mut self, now: Instant) {
         if let Some(entry) = self.history.back_mut() {
@@ -248,7 +241,6 @@ mod tests {
         for file in (0..FILES).map(|fileid| FileKey { fsid: 1, fileid }) {
             assert_eq!(rings.has_owned_since(ME, file, started), rings.owner_of(file) == Some(ME));
             assert!(!rings.has_owned_since(ME, file, started - std::time::Duration::from_nanos(1)));
-            assert!(rings.replicas_since_converged(file).is_some());
         }
     }
 

@@ -92,8 +92,6 @@ pub struct RemoteSettings {
     pub budget_balance: Option<u64>,
     /// The budget is for the whole cluster rather than for each node.
     pub has_cluster_budget: bool,
-    /// The operator has declared that the source enforces no quotas.
-    pub has_no_quotas: bool,
     /// The cache may fetch what no client has requested yet.
     pub is_prefetching: bool,
     pub fetches_written: bool,
@@ -117,7 +115,6 @@ impl Default for RemoteSettings {
             budget: BudgetMode::None,
             budget_balance: None,
             has_cluster_budget: false,
-            has_no_quotas: false,
             is_prefetching: true,
             fetches_written: false,
             is_sole_writer: false,
@@ -173,7 +170,6 @@ const NETWORK_OPTIONS: &[&str] = &[
     "connections=",
     "slots=",
     "source_tls=",
-    "source_quotas=",
     "mountport=",
     "timeout=",
     "fail_after=",
@@ -224,7 +220,6 @@ impl ExportSettings {
         let gated = [
             ("budget_scope=", Feature::ClusterBudget),
             ("discover=", Feature::Discovery),
-            ("source_quotas=", Feature::SourceQuotas),
             ("prefetch=", Feature::PrefetchOption),
             ("policy=read-mostly", Feature::ReadMostlyName),
             ("follow_clients=", Feature::ClientRules),
@@ -309,7 +304,7 @@ impl ExportSettings {
             return Err(invalid("a component of the name is longer than 255 bytes or contains a NUL"));
         }
         let source = SourceConfig::parse(url).map_err(|what| invalid(&format!("source `{url}`: {what}")))?;
-        let given: Vec<_> = options.map(str::to_owned).collect();
+        let given: Vec<_> = options.filter_map(crate::earlier_releases::current_option).collect();
         let notation = Notation::parse(&given).map_err(|what| invalid(&what))?;
         let mut export = Self::with_clients((name, url), source, notation.stored(&given), notation);
         export.apply_others().map_err(|what| invalid(&what))?;
@@ -480,7 +475,6 @@ impl RemoteSettings {
             "prefetch" => self.is_prefetching = is_first(key, value, ["on", "off"])?,
             "fetch_written" => self.fetches_written = is_first(key, value, ["on", "off"])?,
             "fail_after" => self.fail_after = (value != "never").then(|| units::duration(value)).transpose()?,
-            "source_quotas" => self.has_no_quotas = !is_first(key, value, ["auto", "none"])?,
             "source_writers" => self.is_sole_writer = !is_first(key, value, ["any", "none"])?,
             "mountport" => self.mount_port = u16::try_from(number(value, 1, 65_535)?).ok(),
             "timeout" => {
@@ -630,7 +624,7 @@ mod tests {
             hides_copies: true,
             nfs3: false,
             pnfs: false,
-            delegations: Delegations::On,
+            delegations: Delegations::Read,
             security: "krb5p:krb5i".parse().unwrap(),
             clients: vec!["10.0.0.0/8".parse().unwrap(), "fd00::1/128".parse().unwrap()],
             encrypted: true,

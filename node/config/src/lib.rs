@@ -8,6 +8,7 @@ mod client_rules;
 mod cluster;
 mod derived_options;
 pub mod discovery;
+mod earlier_releases;
 pub mod encryption;
 mod export;
 mod file;

@@ -49,7 +49,7 @@ pub struct Options {
     #[arg(long, value_name = "on|off")]
     #[serde(default, deserialize_with = "lenient::text")]
     pub nfs3: Option<String>,
-    /// Upper bound for every export's delegations= option [default: on].
+    /// Upper bound for every export's delegations= option [default: read].
     #[arg(long, value_name = "off|read|on")]
     #[serde(default, deserialize_with = "lenient::text")]
     pub delegations: Option<String>,

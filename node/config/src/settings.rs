@@ -138,7 +138,7 @@ impl Settings {
                 flags.port_mapper.or(file.port_mapper),
                 &[("auto", false), ("off", true)],
             )?,
-            delegations: delegations.map_err(ConfigError)?.unwrap_or(Delegations::On),
+            delegations: delegations.map_err(ConfigError)?.unwrap_or(Delegations::Read),
             mount_names: mount_names(&list(flags.mount_names, file.mount_names))?,
             has_no_balancer: choice("balancer", flags.balancer.or(file.balancer), &[("any", false), ("none", true)])?,
             client_limits: client_limits(

@@ -24,6 +24,8 @@ const REDUNDANT: &[&str] = &[
     "hide",
     "nohide",
     "hard",
+    "source_quotas=auto",
+    "source_quotas=none",
     "*",
 ];
 const NFS3: [&str; 2] = ["vers=3", "nfsvers=3"];

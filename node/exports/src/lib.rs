@@ -9,6 +9,7 @@ pub mod backups;
 mod client_lists;
 mod discovery;
 pub mod edits;
+mod previous_release;
 pub mod probe;
 mod referrals;
 mod scan;

@@ -163,10 +163,6 @@ impl Server {
         let results: Vec<_> = stream::iter(accepting).buffer_unordered(CONCURRENCY).collect().await;
         !results.contains(&false) && !self.is_draining()
     }
-
-    pub async fn recall_write_delegations(self: &Arc<Self>) {
-        crate::ops::recalls::recall_writes(self).await;
-    }
 }
 
 fn is_serving(state: &State, node: NodeId) -> bool {

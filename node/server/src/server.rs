@@ -45,7 +45,6 @@ use crate::{
         drc::DuplicateRequestCache,
         duplicate_names::DuplicateNames,
         files::{Freed, StateTable},
-        free_space::{FreeSpaceCache, Quotas},
         grace::Grace,
         holds::Holds,
         lifecycle::Lifecycle,
@@ -91,7 +90,7 @@ impl Default for ServerOptions {
     fn default() -> Self {
         let lease = Duration::from_secs(60);
         let (stall, failover) = (Duration::from_secs(60), Failover::default());
-        Self { lease, grace: lease, slots: 128, stall, failover, nfs3: true, delegations: Delegations::On }
+        Self { lease, grace: lease, slots: 128, stall, failover, nfs3: true, delegations: Delegations::Read }
     }
 }
 
@@ -137,9 +136,6 @@ pub struct Server {
     pub(crate) confirms_opens: AtomicBool,
     pub(crate) stale_opens: StaleOpens,
     pub(crate) memory: Memory,
-    /// Cached free space, for the space limits of write delegations.
-    pub(crate) free_space: FreeSpaceCache,
-    pub(crate) quotas: Quotas,
     /// The queue of new lock waiters.
     pub(crate) lock_waiters: OnceLock<tokio::sync::mpsc::Sender<Waiter>>,
     pub(crate) nlm: crate::state::nfs3_locks::LockManager,
@@ -159,8 +155,6 @@ pub struct Server {
     pub endpoints: crate::endpoints::Endpoints,
     /// The node is draining, so new clients are relayed to other nodes.
     is_draining: AtomicBool,
-    /// The node is about to drain, and grants no more write delegations.
-    pub(crate) recalls_writes: AtomicBool,
     /// See [`Server::begin_redirects`].
     pub(crate) redirects: OnceLock<RedirectCounts>,
     /// Mutations in flight, and the lease that they depend on; see [`Server::may_mutate`].
@@ -224,7 +218,6 @@ impl Server {
             lifecycle: Mutex::default(),
             adoption_ended: tokio::sync::Notify::new(),
             is_draining: AtomicBool::new(false),
-            recalls_writes: AtomicBool::new(false),
             redirects: OnceLock::new(),
             mutations: Mutations::default(),
             fencing: OnceLock::new(),
@@ -234,8 +227,6 @@ impl Server {
             confirms_opens: AtomicBool::new(false),
             stale_opens: StaleOpens::default(),
             memory: Memory::default(),
-            free_space: FreeSpaceCache::default(),
-            quotas: Quotas::default(),
             lock_waiters: OnceLock::new(),
             nlm: Default::default(),
             cluster: ClusterServices::default(),
@@ -364,7 +355,7 @@ impl Server {
 
     /// Renews the node lease from `sent` on. After a gap, it first drops the state that the cluster has taken from it.
     pub async fn on_lease_renewed(&self, sent: Instant, valid: Duration) {
-        if self.mutations.lease.is_valid_at(sent) || self.drop_lost_state(sent).await.is_ok() {
+        if self.mutations.lease.is_valid_at(sent) || self.drop_lost_state().await.is_ok() {
             self.mutations.lease.renew(sent, valid);
         }
     }

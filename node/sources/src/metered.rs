@@ -7,10 +7,7 @@
 
 use std::{
     fmt,
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, OnceLock},
     time::{Duration, Instant},
 };
 
@@ -48,7 +45,6 @@ pub struct MeteredSource {
     redirect: OnceLock<Redirect>,
     budget: Mutex<Budget>,
     shared: SharedCalls<CallKey>,
-    has_no_quotas: AtomicBool,
     started: Instant,
     /// When the last call began, other than a speculative or an unattended one.
     called: Mutex<Option<Instant>>,
@@ -149,7 +145,6 @@ impl MeteredSource {
             redirect: OnceLock::new(),
             budget: Mutex::new(budget),
             shared: SharedCalls::default(),
-            has_no_quotas: AtomicBool::new(false),
             started: Instant::now(),
             called: Mutex::default(),
             metrics,
@@ -207,11 +202,6 @@ impl MeteredSource {
     /// Whether the budget has delayed or refused a request since the previous call.
     pub fn take_limited(&self) -> bool {
         self.budget.lock().take_limited()
-    }
-
-    /// Sets whether the operator has declared that the source enforces no quotas.
-    pub fn assume_no_quotas(&self, has_none: bool) {
-        self.has_no_quotas.store(has_none, Ordering::Relaxed);
     }
 
     /// Closes replaced connections that are idle. Returns `true` if none remain; call it repeatedly until then.
@@ -622,13 +612,6 @@ impl RemoteSource for MeteredSource {
     async fn space(&self, by: &RequestContext, object: &ObjectId) -> Result<SpaceAttributes> {
         let call = ReadOnlyCall::Space(*object);
         self.share(by, call, || async { self.admitted(by).await?.space(by, object).await }).await
-    }
-
-    async fn quota_available(&self, by: &RequestContext, file: &ObjectId) -> Result<Option<u64>> {
-        if self.has_no_quotas.load(Ordering::Relaxed) {
-            return Ok(Some(u64::MAX));
-        }
-        self.share(by, ReadOnlyCall::Quota(*file), || async { self.inner()?.quota_available(by, file).await }).await
     }
 
     async fn seek(&self, by: &RequestContext, file: &ObjectId, offset: u64, what: SeekWhat) -> Result<Option<u64>> {

@@ -18,7 +18,6 @@ pub(crate) enum ReadOnlyCall {
     ReadLink(ObjectId),
     ReadDirectory { dir: ObjectId, cookie: u64, verifier: u64, bytes: u32 },
     Space(ObjectId),
-    Quota(ObjectId),
     Seek(ObjectId, u64, SeekWhat),
     Acl(ObjectId),
     Referral(ObjectId, Bytes),

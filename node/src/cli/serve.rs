@@ -51,7 +51,7 @@ Options of all exports (the first choice is the default):
   certificate=NAME          require a client certificate with this name; repeatable
   nfs3=on|off               serve the export to NFSv3 clients
   pnfs=auto|off             grant pNFS layouts if nodes have a --client-address
-  delegations=off|read|on   delegations to grant [default with policy=read-mostly: read]
+  delegations=off|read      delegations to grant [default with policy=read-mostly: read]
   sync|async                local directories: with async, a power failure can undo changes of names and attributes
   filehandles=auto|table    store only long source filehandles in the filehandle table, or all
   backup=on|off|visible     write backups to .forebay/ at the source; visible: write none, and do not hide it
@@ -63,7 +63,7 @@ Options of cached exports (sizes such as 512MiB; times such as 500ms, 30, 5m, 2h
   Cache         readahead=SIZE, prefetch=on|off, fetch_written=on|off, quota=SIZE, ttl=TIME, metadata=SIZE,
                 atime=on|off
   Source        connections=1..16, slots=1..128, timeout=TIME, mountport=N, source_tls=off|on,
-                source_quotas=auto|none, fail_after=never|TIME
+                fail_after=never|TIME
   Discovery     discover=off|on, include=GLOB, exclude=GLOB, rescan=TIME, follow_clients=off|on
   Budget        budget=none|bursting:SIZE|elastic|provisioned:SIZE, budget_balance=SIZE, budget_scope=node|cluster
 

@@ -2,11 +2,17 @@
 
 use std::time::{Duration, Instant};
 
-use forebay_client::{Session, SessionOptions};
-use forebay_proto::nfs4::{Op, OpReply, Stateid, Status, callback::CallbackOp, ops::open::OpenDelegation};
+use forebay_client::{Connection, Session, SessionOptions};
+use forebay_proto::nfs4::{
+    Op, OpReply, Stateid, Status,
+    callback::CallbackOp,
+    ops::{destroy_session::DestroySessionArgs, open::OpenDelegation},
+};
+use futures_util::future::join_all;
 
 use crate::{
     common::{
+        HANG_TIMEOUT,
         holder::{Holder, OnRecall, return_op},
         ops, run_retrying, status,
     },
@@ -45,7 +51,7 @@ pub fn options(farm: &Farm, node: usize, owner: &str) -> SessionOptions {
 
 /// A client of node 0 that holds read delegations for all files.
 async fn holder(farm: &Farm, on_recall: OnRecall) -> (Holder, Vec<Stateid>) {
-    let mut holder = Holder::connect(options(farm, 0, "holder"), on_recall, None).await;
+    let mut holder = Holder::connect(options(farm, 0, "holder"), on_recall).await;
     holder.directory = "tree";
     let mut stateids = Vec::new();
     for number in 0..FILES {
@@ -121,7 +127,7 @@ async fn mutation_waits_for_delegation_holder_whose_home_node_failed() {
     assert!(changes.iter().all(|change| !change.is_finished()), "mutations must wait for the delegation return");
     let failover_time = killed.elapsed();
     let session = Session::resume(&options(&farm, 2, "holder"), clientid, sequence + 1).await.unwrap();
-    let mut again = Holder::with_session(session, OnRecall::Return, None);
+    let mut again = Holder::with_session(session, OnRecall::Return);
     again.directory = "tree";
     let read = done(&again.session, at(0, ops::read(stateids[0], 0, 100))).await;
     assert!(matches!(read.last(), Some(OpReply::Read(Ok(read))) if &read.data[..] == b"content"), "{read:?}");
@@ -145,7 +151,7 @@ async fn read_delegations_survive_drain() {
     let (clientid, sequence) = (holder.session.clientid, holder.session.sequence);
     farm.nodes[0].as_mut().unwrap().terminate();
     let session = Session::resume(&options(&farm, 1, "holder"), clientid, sequence + 1).await.unwrap();
-    let mut again = Holder::with_session(session, OnRecall::Return, None);
+    let mut again = Holder::with_session(session, OnRecall::Return);
     again.directory = "tree";
     for (number, stateid) in stateids.iter().enumerate() {
         let read = done(&again.session, at(number, ops::read(*stateid, 0, 100))).await;
@@ -184,9 +190,72 @@ async fn delegations_that_are_returned_just_before_a_drain_are_not_adopted() {
     returning.await.unwrap();
     while session.connection.null().await.is_ok() {}
     let session = Session::resume(&options(&farm, 1, "holder"), session.clientid, session.sequence + 1).await.unwrap();
-    let (mut again, other) = (Holder::with_session(session, OnRecall::Return, None), farm.client(2, "b").await);
+    let (mut again, other) = (Holder::with_session(session, OnRecall::Return), farm.client(2, "b").await);
     for number in 0..RETURNED {
         assert_eq!(run_retrying(&other, || change(number)).await.last().unwrap().status(), Status::Ok);
     }
     assert_eq!(recalled(&mut again), 0);
+}
+
+async fn reconnect(session: &mut Session, farm: &Farm, node: usize) {
+    let credential = session.connection.credential().clone();
+    session.connection = Connection::connect(farm.nfs(node), credential).await.unwrap().into();
+}
+
+/// Opens a file until the client has a read delegation of it.
+async fn delegate(session: &Session, number: usize) {
+    let open = || ops::at_then("tree", [ops::open("o", &name(number), ops::READ, 0), ops::close(Stateid::CURRENT)]);
+    let delegated = async { while value!(run_retrying(session, open).await, Open).delegation.stateid().is_none() {} };
+    tokio::time::timeout(HANG_TIMEOUT, delegated).await.expect("a delegation");
+}
+
+fn chmod(number: usize) -> Vec<Op> {
+    ops::at_then(&format!("tree/{}", name(number)), [ops::setattr(Stateid::ANONYMOUS, &ops::mode(0o640))])
+}
+
+fn recalls(holder: &mut Holder) -> usize {
+    holder.take_callbacks().iter().filter(|op| matches!(op, CallbackOp::Recall(_))).count()
+}
+
+/// The client is connected to a node other than its home node.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn callbacks_reach_client_through_relaying_node() {
+    let farm = three_nodes_of_sole_writer();
+    let others = [farm.client(0, "a").await, farm.client(1, "b").await, farm.client(2, "c").await];
+    let first = Session::open(&options(&farm, 0, "holder")).await.unwrap();
+    for number in 0..FILES {
+        delegate(&first, number).await;
+    }
+    let again = Session::resume(&options(&farm, 1, "holder"), first.clientid, first.sequence + 1).await.unwrap();
+    done(&again, [Op::DestroySession(DestroySessionArgs { session: first.id })]).await;
+    let mut holder = Holder::with_session(again, OnRecall::Return);
+    for number in 0..FILES {
+        run_retrying(&others[number % 3], || chmod(number)).await;
+        assert!(recalls(&mut holder) > 0, "file {number}");
+    }
+}
+
+/// The clients reconnect to another node without a back channel, and are migrated for a recall. Each waits for the
+/// other's file, although a client is not migrated while it has a call in flight.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn relayed_clients_recall_each_others_delegations_without_deadlock() {
+    let farm = &three_nodes_of_sole_writer();
+    let mut sessions = Vec::new();
+    // One pair of clients shares a home node; the other pair has two.
+    for (number, home) in [0, 0, 0, 2].into_iter().enumerate() {
+        let mut session = Session::open(&options(farm, home, &name(number))).await.unwrap();
+        delegate(&session, number).await;
+        reconnect(&mut session, farm, 1).await;
+        sessions.push(session);
+    }
+    let all = join_all(sessions.iter().enumerate().map(|(number, session)| async move {
+        while session.try_call(chmod(number ^ 1)).await.is_ok() {}
+        let again = Session::resume(&options(farm, 1, &name(number)), session.clientid, session.sequence + 1).await;
+        let holder = Holder::with_session(again.unwrap(), OnRecall::Return);
+        run_retrying(&holder.session, || chmod(number ^ 1)).await;
+        holder
+    }));
+    for mut holder in tokio::time::timeout(HANG_TIMEOUT, all).await.unwrap() {
+        assert!(recalls(&mut holder) > 0);
+    }
 }

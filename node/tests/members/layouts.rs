@@ -202,7 +202,7 @@ async fn connection_error_in_a_layout_return_recalls_the_clients_layouts() {
     farm.wait_for_ring();
     std::fs::write(farm.home.path().join("tree/large"), vec![1; SIZE]).unwrap();
     let options = SessionOptions { is_called: true, minor_version: 1, ..SessionOptions::new(farm.nfs(0), "a", 0, 0) };
-    let Holder { session, mut callbacks, .. } = Holder::connect(options, OnRecall::Return, None).await;
+    let Holder { session, mut callbacks, .. } = Holder::connect(options, OnRecall::Return).await;
     let device = stripe_owners(&session).await[0].device;
     let errors = List::new(vec![DeviceError { device, status: Status::Nxio, operation: 0 }]).unwrap();
     let (offset, length, stateid) = (0, 4096, Stateid::ANONYMOUS);

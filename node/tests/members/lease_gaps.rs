@@ -4,19 +4,7 @@
 use forebay_client::{Session, SessionOptions};
 use forebay_proto::nfs4::{LockType, Stateid, Status};
 
-use crate::{
-    common::{
-        HANG_TIMEOUT,
-        holder::{Holder, OnRecall},
-        ops,
-    },
-    farm::{Farm, done},
-    members::{
-        delegations::{options, three_nodes},
-        restore::stateid,
-        write_delegations::{create_delegated, name},
-    },
-};
+use crate::{common::{HANG_TIMEOUT, ops}, farm::{Farm, done}, members::{delegations::three_nodes, restore::stateid}};
 
 /// Writes to a file until the node has its lease again. Returns `None` if the session has ended.
 async fn write(session: &Session, file: &str, stateid: Stateid, text: &'static str) -> Option<Status> {
@@ -54,18 +42,4 @@ async fn client_whose_record_has_ended_cannot_write_under_its_lock() {
     farm.thaw(0);
     assert_eq!(write(&first, "file0", lost, "first!!").await, None);
     assert_eq!(at_source(&farm, "file0"), "second!");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn write_delegation_that_the_file_owner_has_revoked_is_revoked_at_the_home_node() {
-    let farm = three_nodes();
-    let holder = Holder::connect(options(&farm, 0, "holder"), OnRecall::AckOnly, None).await;
-    let (wanted, unwanted) = (create_delegated(&holder.session, 0).await, create_delegated(&holder.session, 1).await);
-    let other = farm.client(1, "b").await;
-    farm.freeze(0);
-    assert_eq!(write(&other, &name(0), Stateid::ANONYMOUS, "second").await, Some(Status::Ok));
-    let file = name(0);
-    let (status, ()) = tokio::join!(write(&holder.session, &file, wanted, "first!"), async { farm.thaw(0) });
-    assert_eq!((status, at_source(&farm, &file).as_str()), (Some(Status::DelegRevoked), "second"));
-    assert_eq!(write(&holder.session, &name(1), unwanted, "first!").await, Some(Status::Ok));
 }

@@ -30,4 +30,4 @@ mod stall;
 mod standalone;
 mod state;
 mod traces;
-mod write_delegations;
+mod upgrade;

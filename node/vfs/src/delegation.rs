@@ -12,7 +12,6 @@
 //! | recall one delegation | [`DelegationHost::take_back`] |
 //! | confirm a recall | [`DelegationHost::sees_to`] |
 //! | recall all delegations of a file | [`DelegationRegistry::clear`] |
-//! | flush write delegations | [`DelegationRegistry::sent`] |
 //! | locate a client, check for orphaned clients | [`DelegationHost::whereabouts`], [`DelegationHost::are_strays`] |
 
 use std::{
@@ -77,7 +76,7 @@ pub struct DelegationRecord {
     pub number: u64,
     /// Opaque data from which a home node can rebuild and recall the delegation.
     pub what: Bytes,
-    /// It is a write delegation, so the holder may have data that the source lacks.
+    /// It is a write delegation of release 0.3.0, so the holder may have data that the source lacks.
     pub is_to_write: bool,
     /// The delegation was revoked, and the holder may not know that yet.
     pub is_revoked: bool,
@@ -156,22 +155,7 @@ pub trait DelegationHost: Send + Sync {
 #[async_trait]
 pub trait DelegationRegistry: fmt::Debug + Send + Sync {
     /// Registers a delegation at the nodes that would recall it. With `None` the server must not grant it.
-    async fn keep(&self, file: FileKey, client: u64, payload: Bytes, is_write: bool) -> Option<Registration>;
-
-    /// Whether any node may have granted a write delegation.
-    fn are_written(&self) -> bool;
-
-    /// Whether a client other than `requester` holds a write delegation of the file, according to this node's own
-    /// records.
-    fn is_written(&self, file: FileKey, requester: Option<u64>) -> bool;
-
-    /// Waits until clients other than `requester` have flushed their buffered writes of these files. On `false` the
-    /// caller retries.
-    async fn sent(&self, files: &[FileKey], requester: Option<u64>) -> bool;
-
-    /// The files that another client has recently held a write delegation of. The caller must call
-    /// [`DelegationRegistry::sent`] and then fetch their attributes again.
-    async fn were_written(&self, files: &[FileKey], requester: Option<u64>) -> Vec<FileKey>;
+    async fn keep(&self, file: FileKey, client: u64, payload: Bytes) -> Option<Registration>;
 
     /// Unregisters a delegation.
     fn returned(&self, returned: DelegationReturn);

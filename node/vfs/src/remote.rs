@@ -471,11 +471,6 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
     /// Space of the file system an object is on.
     async fn space(&self, ctx: &RequestContext, object: &ObjectId) -> Result<SpaceAttributes, SourceError>;
 
-    /// Bytes that may still be written to a file before a quota is exceeded. `None`: the source does not say.
-    async fn quota_available(&self, _ctx: &RequestContext, _file: &ObjectId) -> Result<Option<u64>, SourceError> {
-        Ok(Some(u64::MAX))
-    }
-
     /// The offset of the next data or hole, or `None` beyond the end. `ENOTSUP` if the source lacks SEEK.
     async fn seek(
         &self,

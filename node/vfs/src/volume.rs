@@ -8,13 +8,7 @@
 
 pub mod caching;
 
-use std::{
-    any::Any,
-    fmt,
-    ops::ControlFlow,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{any::Any, fmt, ops::ControlFlow, sync::Arc, time::Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -208,24 +202,9 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
         Ok(results)
     }
 
-    /// The longest that a change of a regular file at the source may go unnoticed.
-    fn attribute_timeout(&self) -> Duration {
-        Duration::ZERO
-    }
-
     /// Attributes from the source itself, whatever is cached.
     async fn attributes_at_source(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<FileAttributes> {
         self.attributes(user, object).await
-    }
-
-    /// Whether a mutation since the previous call has found that the object was changed at the source.
-    fn take_out_of_band_change(&self, _object: &dyn Object) -> bool {
-        false
-    }
-
-    /// Bytes that may still be written to a file before a quota is exceeded. `None`: the source does not say.
-    async fn quota_available(&self, _user: &Credentials, _file: &Arc<dyn Object>) -> Result<Option<u64>> {
-        Ok(Some(u64::MAX))
     }
 
     /// Space of an object's file system.
@@ -408,14 +387,14 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
         None
     }
 
-    /// Whether a client may use an object without any call: to read it or, with `is_write`, also to write it.
-    fn allows_delegation(&self, _object: &dyn Object, _is_write: bool) -> bool {
+    /// Whether a client may read an object without any call.
+    fn allows_delegation(&self, _object: &dyn Object) -> bool {
         true
     }
 
     /// As [`Volume::allows_delegation`], for one that has been granted.
-    fn keeps_delegation(&self, object: &dyn Object, is_write: bool) -> bool {
-        self.allows_delegation(object, is_write)
+    fn keeps_delegation(&self, object: &dyn Object) -> bool {
+        self.allows_delegation(object)
     }
 
     /// Records a read access for the file's atime.

@@ -89,7 +89,6 @@ pub fn node(admin: &Admin, recorder: &Recorder) -> NodeView {
     let window = recorder.in_window();
     let rate = |count: u64| (count as f64 / seconds * 10.0).round() / 10.0;
     let (opens, locks) = server.files.counts();
-    let (read_delegations, write_delegations) = server.files.delegations();
     let delegations = &server.metrics.delegations;
     let cache = cache(admin);
     let process = sample::process_now();
@@ -106,7 +105,7 @@ pub fn node(admin: &Admin, recorder: &Recorder) -> NodeView {
         clients: server.client_count() as u64,
         opens: opens as u64,
         locks: locks as u64,
-        delegated: (read_delegations + write_delegations) as u64,
+        delegated: server.files.delegations() as u64,
         delegations: DelegationView {
             given: delegations.given.sum(),
             recalled: delegations.recalled.sum(),

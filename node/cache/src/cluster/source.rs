@@ -627,10 +627,6 @@ impl RemoteSource for ClusterSource {
         self.direct.space(ctx, object).await
     }
 
-    async fn quota_available(&self, ctx: &RequestContext, file: &ObjectId) -> Result<Option<u64>> {
-        self.direct.quota_available(ctx, file).await
-    }
-
     async fn seek(&self, ctx: &RequestContext, file: &ObjectId, offset: u64, what: SeekWhat) -> Result<Option<u64>> {
         self.direct.seek(ctx, file, offset, what).await
     }

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use forebay_vfs::FileAttributes;
 
-use super::{FileState, PreOpCheck, Provenance, ShortAge};
+use super::{FileState, Provenance, ShortAge};
 use crate::{policy::Policy, version::Version};
 
 /// The outcome of a mutation, for [`FileState::end_mutation`].
@@ -90,12 +90,6 @@ impl FileState {
             self.asked = None;
             self.provenance = Provenance::Incomplete;
             self.blurred = self.changing > 0;
-        }
-        if self.changing == 0 {
-            self.pre_op_check = match self.pre_op_check {
-                PreOpCheck::Mismatch | PreOpCheck::OutOfBandChange => PreOpCheck::OutOfBandChange,
-                PreOpCheck::Pending | PreOpCheck::Match => PreOpCheck::Pending,
-            };
         }
     }
 }

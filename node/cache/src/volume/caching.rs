@@ -90,7 +90,7 @@ impl CachingVolume for CachedVolume {
     /// A holder's calls do not reach the node, so it keeps the attribute timeout where other clients have the one-second
     /// rule. The default policy has no delegations unless the operator accepts that. `read-mostly` has, and so withholds
     /// these.
-    fn may_delegate(&self, user: &Credentials, object: &dyn Object, is_write: bool) -> bool {
+    fn may_delegate(&self, user: &Credentials, object: &dyn Object) -> bool {
         let Ok(file) = downcast::<CachedFile>(object) else { return false };
         if self.0.policy().consistency != Consistency::Scratch {
             return true;
@@ -100,8 +100,7 @@ impl CachingVolume for CachedVolume {
             return !is_writer;
         }
         let state = file.state();
-        // A write delegation is never a default.
-        let may_be_misled = is_writer && !is_write && self.0.attributes.may_modify(user, file, &state, Instant::now());
+        let may_be_misled = is_writer && self.0.attributes.may_modify(user, file, &state, Instant::now());
         state.attributes.size <= SMALL_FILE_MAX && !may_be_misled
     }
 

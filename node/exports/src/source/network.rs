@@ -136,7 +136,6 @@ impl NetworkSource {
 
     /// Applies the options that need neither a new connection nor a new budget.
     fn apply(&self, options: &RemoteSettings) {
-        self.metered.assume_no_quotas(options.has_no_quotas);
         *self.outage.limit.write() = options.fail_after;
         self.cached.set_prefetching(options.is_prefetching);
         self.cached.set_fetching_written(options.fetches_written);

@@ -75,13 +75,9 @@ pub const READABLE: Bitmap = Bitmap::of(&[
 const WRITE_ONLY: Bitmap =
     Bitmap::of(&[Attr::TimeAccessSet, Attr::TimeModifySet, Attr::ModeSetMasked, Attr::ModeUmask]);
 
-/// The delegated timestamps, which the holder of a delegation sets.
-pub const DELEGATED: Bitmap = Bitmap::of(&[Attr::TimeDelegAccess, Attr::TimeDelegModify]);
-
 /// The attributes that NFSv4.1 lacks.
 const MINOR_2_ONLY: Bitmap =
-    Bitmap::of(&[Attr::ChangeAttrType, Attr::ModeUmask, Attr::XattrSupport, Attr::OpenArguments])
-        .union_const(DELEGATED);
+    Bitmap::of(&[Attr::ChangeAttrType, Attr::ModeUmask, Attr::XattrSupport, Attr::OpenArguments]);
 
 /// The attributes that SETATTR can set.
 pub const WRITABLE: Bitmap =
@@ -94,7 +90,7 @@ const PNFS_ONLY: Bitmap = Bitmap::of(&[Attr::FsLayoutTypes, Attr::MdsThreshold])
 pub const SMALLEST_LAYOUT: u64 = 4 << 20;
 
 /// `supported_attrs`.
-pub const SUPPORTED: Bitmap = READABLE.union_const(WRITE_ONLY).union_const(DELEGATED).without_const(PNFS_ONLY);
+pub const SUPPORTED: Bitmap = READABLE.union_const(WRITE_ONLY).without_const(PNFS_ONLY);
 
 /// The attributes that EXCLUSIVE4_1 can set. The timestamps are excluded because they store the verifier.
 const EXCLUSIVE: Bitmap =
@@ -267,8 +263,8 @@ fn open_arguments() -> OpenArguments {
     OpenArguments {
         access: set(&[1, 2, 3]),
         deny: set(&[0, 1, 2, 3]),
-        // ANY_DELEG, NO_DELEG, CANCEL, DELEG_TIMESTAMPS and OPEN_XOR_DELEGATION.
-        want: set(&[3, 4, 5, 20, 21]),
+        // ANY_DELEG, NO_DELEG, CANCEL and OPEN_XOR_DELEGATION.
+        want: set(&[3, 4, 5, 21]),
         // All claims except those for delegations from before a client restart.
         claim: set(&[0, 1, 2, 4, 5]),
         create: set(&[0, 1, 2, 3]),

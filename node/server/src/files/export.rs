@@ -36,15 +36,12 @@ pub enum Squash {
     All,
 }
 
-/// Which delegations clients may get.
+/// Whether clients may get delegations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Delegations {
     #[default]
     Off,
-    /// Read delegations only.
     Read,
-    /// Read and write delegations.
-    On,
 }
 
 impl std::str::FromStr for Delegations {
@@ -53,8 +50,7 @@ impl std::str::FromStr for Delegations {
     fn from_str(text: &str) -> Result<Self, String> {
         match text {
             "off" => Ok(Self::Off),
-            "read" => Ok(Self::Read),
-            "on" => Ok(Self::On),
+            "read" | "on" => Ok(Self::Read),
             _ => Err(format!("delegations={text}: expected off, read or on")),
         }
     }

@@ -16,7 +16,8 @@ use forebay_vfs::{
     SetAttributes, SourceError, SpaceAttributes, UNKNOWN_ID, XattrSet,
     remote::{DirectoryChange, OpenPin},
     volume::{
-        EntrySink, FileAt, ListLimits, MaxAge, NameIn, Object, PinnedFile, Volume, WriteDone, caching::Stateless,
+        AccessAndAttributes, EntrySink, FileAt, ListLimits, MaxAge, NameIn, Object, PinnedFile, Volume, WriteDone,
+        caching::Stateless,
     },
 };
 
@@ -130,6 +131,11 @@ impl ExportObject {
     pub fn attributes_cached(&self, began: Instant) -> Option<Result<FileAttributes, SourceError>> {
         let (volume, file) = (self.volume(), &*self.file);
         volume.attributes_now(file).or_else(|| volume.cached_attributes(file, MaxAge::Since(began)))
+    }
+
+    /// A user's cached access rights, with the attributes if those are cached too.
+    pub(crate) fn rights_now(&self, user: &Credentials) -> Option<Result<Box<AccessAndAttributes>, SourceError>> {
+        Some(self.volume().look_now(user, &*self.file)?.map(Box::new))
     }
 
     /// Like [`ExportObject::attributes`], but also accepts attributes that were requested since the call `began`.
@@ -256,8 +262,8 @@ impl ExportObject {
     }
 
     /// Whether the policy lets this user's client use the object without calls.
-    pub(crate) fn may_delegate(&self, user: &Credentials, is_write: bool) -> bool {
-        self.volume().as_cache().is_none_or(|cache| cache.may_delegate(user, &*self.file, is_write))
+    pub(crate) fn may_delegate(&self, user: &Credentials) -> bool {
+        self.volume().as_cache().is_none_or(|cache| cache.may_delegate(user, &*self.file))
     }
 
     /// As [`ExportObject::lookup_to_open`], for writing.

@@ -4,15 +4,11 @@ use std::{pin::pin, time::Instant};
 
 use forebay_proto::nfs4::{Op, OpReply, Status, ops::open::OpenHow};
 
-use crate::ops::{
-    self, Context, admission,
-    holder::{self, PreOp},
-};
+use crate::ops::{self, Context, admission};
 
 /// The fast path: answers frequent operations from memory without a future, which would cost more than most of them do.
 /// `None` means that nothing was changed and [`run`] must be called.
 pub fn run_now(cx: &mut Context<'_>, op: &Op) -> Option<OpReply> {
-    ops::recalls::install_unresolved(cx);
     if !matches!(op, Op::Access(_) | Op::GetAttr(_) | Op::GetFh(())) {
         cx.cached_access = None;
     }
@@ -33,7 +29,6 @@ pub fn run_now(cx: &mut Context<'_>, op: &Op) -> Option<OpReply> {
 }
 
 pub async fn run(cx: &mut Context<'_>, op: Op) -> OpReply {
-    ops::recalls::install_unresolved(cx);
     cx.cached_access = None;
     let is_mutation = may_mutate(&op);
     if (is_mutation || uses_source(&op))
@@ -51,10 +46,6 @@ pub async fn run(cx: &mut Context<'_>, op: Op) -> OpReply {
     // These operations leave all attributes that they affect in the cache. After others, earlier attributes may be
     // stale.
     let updates_cache = !is_mutation || matches!(op, Op::Write(_) | Op::Open(_));
-    let _by_holder = match cx.file() {
-        Ok(node) if is_mutation => holder::begin(cx, node, PreOp::InReply).await,
-        _ => None,
-    };
     let permit = is_mutation.then(|| admission::permit(cx));
     let (number, put) = (op.number(), if let Op::PutFh(args) = &op { Some(args.handle.clone()) } else { None });
     let reply = {
@@ -64,7 +55,6 @@ pub async fn run(cx: &mut Context<'_>, op: Op) -> OpReply {
             None => running.await,
         }
     };
-    ops::recalls::check_space(cx, reply.status());
     if reply.status() == Status::Delay && cx.delay_status() == Status::Io {
         return OpReply::failed(number, Status::Io);
     }

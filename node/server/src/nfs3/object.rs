@@ -10,7 +10,7 @@ use forebay_vfs::{FileAttributes, Time, volume::MaxAge};
 use super::convert;
 use crate::{
     files::{Node, attributes},
-    ops::{Context, admission, write_delegation},
+    ops::{Context, admission},
 };
 
 /// The object of a handle, which becomes the current one.
@@ -52,7 +52,7 @@ pub async fn attributes_of(cx: &Context<'_>, node: &Node) -> Result<Fattr, Statu
     let attrs = match node {
         Node::Pseudo(directory) => attributes::of_pseudo(namespace, directory, &convert::FATTR, lease)?,
         Node::File(file) => {
-            let source = write_delegation::attributes(cx, file).await?;
+            let source = file.attributes_in_call(cx.caller, cx.began).await?;
             attributes::of_file(namespace, file, (&source, None), &convert::FATTR_OF_OBJECT, lease)?
         }
     };
@@ -65,7 +65,7 @@ pub fn cached_attributes(cx: &Context<'_>, node: &Node) -> Option<Fattr> {
     let attrs = match node {
         Node::Pseudo(directory) => attributes::of_pseudo(namespace, directory, &convert::FATTR, lease),
         Node::File(file) => {
-            let source = write_delegation::attributes_cached(cx, file)?.ok()?;
+            let source = file.attributes_cached(cx.began)?.ok()?;
             attributes::of_file(namespace, file, (&source, None), &convert::FATTR_OF_OBJECT, lease)
         }
     };

@@ -123,7 +123,6 @@ async fn read_as_data_server(cx: &Context<'_>, node: ExportObject, args: &ReadAr
     // The layout told the client to read as the file's owner, who may be root, so do not squash.
     let options = ExportOptions { squash: Squash::None, ..node.export.options.clone() };
     let node = ExportObject { export: Arc::new(node.export.with_options(options)), ..node };
-    ops::write_delegation::flush(cx, &node).await?;
     let request = four::read::ReadArgs { stateid: Stateid::ANONYMOUS, offset: args.offset, count: args.count };
     let ops::read::ReadData { data, eof } = ops::read::read_authorized(cx, ops::regular(&node)?, &request).await?;
     cx.server.metrics.straight_bytes.increment(data.len() as u64);

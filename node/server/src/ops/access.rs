@@ -6,7 +6,7 @@ use forebay_proto::nfs4::{
 };
 use forebay_vfs::{AccessMask, FileKind};
 
-use super::{Context, FastResult, write_delegation};
+use super::{Context, FastResult};
 use crate::files::{ExportObject, Node};
 
 const BASE: u32 = access::READ | access::LOOKUP | access::MODIFY | access::EXTEND | access::DELETE | access::EXECUTE;
@@ -15,7 +15,7 @@ const XATTR: u32 = access::XATTR_READ | access::XATTR_WRITE | access::XATTR_LIST
 pub(crate) fn run_now(cx: &mut Context<'_>, args: &AccessArgs) -> FastResult<AccessOk> {
     let cached = cx.cached_access.take();
     let (Ok(requested), Ok(Node::File(node))) = (requested_bits(cx, args), cx.current()) else { return None };
-    let rights = match cached.map(Ok).or_else(|| write_delegation::access_now(cx, node, &cx.credentials(node)))? {
+    let rights = match cached.map(Ok).or_else(|| node.rights_now(&cx.credentials(node)))? {
         Ok(rights) => rights,
         Err(error) => return Some(Err(error.into())),
     };

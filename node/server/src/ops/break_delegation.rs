@@ -6,14 +6,12 @@ use forebay_vfs::FileKind;
 
 use super::{
     Context,
-    holder::{self, HolderMutation, PreOp},
     recalls::{caller, recall_conflicting},
-    write_delegation,
 };
 use crate::{
     files::{Delegations, Export, ExportObject},
     server::Server,
-    state::{StateKey, files::Need},
+    state::StateKey,
 };
 
 /// Guard for a mutation of a directory, or of a file without an open. No delegation is granted until it is dropped.
@@ -22,7 +20,6 @@ pub struct MutationGuard<'a> {
     server: &'a Server,
     file: StateKey,
     client: Option<ClientId>,
-    by_holder: Option<HolderMutation<'a>>,
 }
 
 impl Drop for MutationGuard<'_> {
@@ -49,10 +46,8 @@ pub async fn begin<'a>(cx: &Context<'a>, node: &ExportObject) -> Result<Option<M
     }
     let (file, client) = (node.key(), caller(cx));
     cx.server.files.of(file).begin_change(file, client);
-    let mut guard = MutationGuard { server: cx.server, file, client, by_holder: None };
-    recall_conflicting(cx, &[file], Need::Change).await?;
-    write_delegation::flush(cx, node).await?;
-    guard.by_holder = holder::begin(cx, node, PreOp::Separate).await;
+    let guard = MutationGuard { server: cx.server, file, client };
+    recall_conflicting(cx, &[file]).await?;
     Ok(Some(guard))
 }
 

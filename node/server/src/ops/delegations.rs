@@ -1,17 +1,13 @@
-//! Grants delegations at OPEN, with their space limits, and handles DELEGRETURN (RFC 8881 §10.4, §18.6).
+//! Grants read delegations at OPEN, and handles DELEGRETURN (RFC 8881 §10.4, §18.6).
 //!
 //! [`super::recalls`] recalls delegations, and [`crate::state::files`] stores them.
 
-use std::sync::atomic::Ordering;
-
 use forebay_proto::nfs4::{
-    Ace, Attributes, Bitmap, ClientId, LimitedOpaque, Stateid, Status,
-    attr::SetTime,
-    open,
+    Ace, Bitmap, ClientId, LimitedOpaque, Stateid, Status, open,
     ops::{
         delegreturn::DelegReturnArgs,
         get_dir_delegation::{DirDelegation, GetDirDelegationOk},
-        open::{NoDelegation, OpenArgs, OpenClaim, OpenDelegation, ReadDelegation, SpaceLimit, WriteDelegation},
+        open::{NoDelegation, OpenArgs, OpenClaim, OpenDelegation, ReadDelegation},
     },
 };
 use forebay_vfs::{Credentials, FileAttributes};
@@ -21,54 +17,8 @@ use crate::{
     cluster_state::{delegations, locks::is_locked_by_host},
     files::{Delegations, Export, ExportObject, Node},
     server::Server,
-    state::{
-        StateKey,
-        files::{DelegationKind, DelegationRequest},
-    },
+    state::{StateKey, files::DelegationRequest},
 };
-
-/// The bounds of a write delegation's space limit: the dirty data that a client may keep after closing the file.
-const SPACE_LIMIT_MAX: u64 = 64 << 20;
-const SPACE_LIMIT_MIN: u64 = 256 << 10;
-/// Each write delegation gets this fraction of the unpromised free space, which leaves some for thousands of files.
-const SPACE_DIVISOR: u64 = 4096;
-
-/// The space limit of one more write delegation. With 0 the client flushes on close, and so sees EDQUOT. `None`: the
-/// file system is too full for a write delegation.
-async fn space_limit(cx: &Context<'_>, node: &ExportObject) -> Option<u64> {
-    let (free, quota) = futures_util::future::join(free_space(cx, node), quota_available(cx, node)).await;
-    // The other nodes promise the same free space, so divide it among them.
-    let nodes = cx.server.plane.read(|state| state.nodes.ring().members.len()).max(1) as u64;
-    let share = |available: u64| {
-        let unreserved = (available / nodes).saturating_sub(cx.server.files.reserved_space());
-        Some((unreserved / SPACE_DIVISOR).min(SPACE_LIMIT_MAX)).filter(|limit| *limit >= SPACE_LIMIT_MIN)
-    };
-    Some(share(free?)?.min(share(quota).unwrap_or(0)))
-}
-
-async fn free_space(cx: &Context<'_>, node: &ExportObject) -> Option<u64> {
-    let (cache, now) = (&cx.server.free_space, cx.server.now());
-    if let Some(free) = cache.free(node.fsid, now) {
-        return Some(free);
-    }
-    let free = node.space(cx.caller).await.ok()?.space_available;
-    cache.insert(node.fsid, free, now);
-    Some(free)
-}
-
-/// What the file's quotas are known to allow: 0 if the source does not say.
-async fn quota_available(cx: &Context<'_>, node: &ExportObject) -> u64 {
-    let (quotas, now) = (&cx.server.quotas, cx.server.now());
-    let attributes = node.attributes_cached(cx.began).and_then(Result::ok);
-    let Some(attributes) = attributes.filter(|_| !quotas.is_exhausted(node.fsid, cx.uid(node), now)) else { return 0 };
-    let key = (node.fsid, attributes.uid, attributes.gid);
-    if let Some(available) = quotas.available(key, now) {
-        return available;
-    }
-    let available = node.volume().quota_available(&cx.credentials(node), &node.file).await.ok().flatten().unwrap_or(0);
-    quotas.set_available(key, available, now);
-    available
-}
 
 impl Server {
     /// The delegations that an export's clients may get. A cluster grants none without the delegation registry, or if a
@@ -76,33 +26,25 @@ impl Server {
     pub(crate) fn delegation_mode(&self, export: &Export) -> Delegations {
         let survives_failover = !self.is_clustered() || self.delegation_registry().is_some() && self.adopts_clients();
         // The holder of a delegation locks without a call.
-        let ceiling = if survives_failover && export.lockable().is_ok() { Delegations::On } else { Delegations::Off };
+        let ceiling = if survives_failover && export.lockable().is_ok() { Delegations::Read } else { Delegations::Off };
         self.delegations().min(export.options.delegations).min(ceiling)
     }
 }
 
-/// Returns the kind of delegation to try for an OPEN, or the reply that refuses one.
-fn choose_kind(cx: &Context<'_>, args: &OpenArgs, node: &ExportObject) -> Result<DelegationKind, OpenDelegation> {
-    let kind = wanted_kind(cx, args, node)?;
+/// Whether to try a delegation for an OPEN. The error is the reply that refuses one.
+fn check_allowed(cx: &Context<'_>, args: &OpenArgs, node: &ExportObject) -> Result<(), OpenDelegation> {
+    check_wanted(cx, args, node)?;
     let is_reclaimed = matches!(args.claim, OpenClaim::Previous(_));
-    if is_reclaimed || is_allowed(cx, node, kind == DelegationKind::Write) {
-        Ok(kind)
-    } else {
-        Err(refuse(args, NoDelegation::Resource(false)))
-    }
+    if is_reclaimed || is_allowed(cx, node) { Ok(()) } else { Err(refuse(args, NoDelegation::Resource(false))) }
 }
 
-fn is_allowed(cx: &Context<'_>, node: &ExportObject, is_write: bool) -> bool {
-    node.volume().allows_delegation(&*node.file, is_write) && node.may_delegate(&cx.credentials(node), is_write)
+fn is_allowed(cx: &Context<'_>, node: &ExportObject) -> bool {
+    node.volume().allows_delegation(&*node.file) && node.may_delegate(&cx.credentials(node))
 }
 
-fn wanted_kind(cx: &Context<'_>, args: &OpenArgs, node: &ExportObject) -> Result<DelegationKind, OpenDelegation> {
+fn check_wanted(cx: &Context<'_>, args: &OpenArgs, node: &ExportObject) -> Result<(), OpenDelegation> {
     let refused = |reason| Err(OpenDelegation::NoneExtended(reason));
     let mode = cx.server.delegation_mode(&node.export);
-    let may_write = mode == Delegations::On
-        && !cx.server.recalls_writes.load(Ordering::Acquire)
-        && args.share_access & open::ACCESS_WRITE != 0
-        && cx.client().is_ok_and(|client| client.ahead.data);
     match args.share_access & open::WANT_DELEG_MASK {
         // A reclaim states the delegation that the client had: 0 for none, 1 for read, 2 for write.
         _ if args.claim == OpenClaim::Previous(0) => Err(OpenDelegation::None),
@@ -110,22 +52,16 @@ fn wanted_kind(cx: &Context<'_>, args: &OpenArgs, node: &ExportObject) -> Result
         open::WANT_CANCEL => refused(NoDelegation::Cancelled),
         0 if mode == Delegations::Off => Err(OpenDelegation::None),
         _ if mode == Delegations::Off => refused(NoDelegation::Resource(false)),
-        open::WANT_READ_DELEG => Ok(DelegationKind::Read),
-        _ if may_write => Ok(DelegationKind::Write),
         // A client that is about to write would soon conflict with its own read delegation.
         0 if args.share_access & open::ACCESS_WRITE != 0 => Err(OpenDelegation::None),
         open::WANT_WRITE_DELEG => refused(NoDelegation::WriteDelegationNotSupported),
-        _ => Ok(DelegationKind::Read),
+        _ => Ok(()),
     }
 }
 
-/// Whether deciding on a delegation needs a request to the source or to other nodes.
+/// Whether a delegation would have to be registered at other nodes.
 pub fn needs_rpc(cx: &Context<'_>, args: &OpenArgs, node: &ExportObject) -> bool {
-    let needs_rpc = wanted_kind(cx, args, node).is_ok_and(|kind| {
-        // A delegation must be registered at other nodes.
-        kind == DelegationKind::Write || cx.server.delegation_registry().is_some() && can_recall(cx)
-    });
-    needs_rpc && choose_kind(cx, args, node).is_ok()
+    cx.server.delegation_registry().is_some() && check_allowed(cx, args, node).is_ok() && can_recall(cx)
 }
 
 fn can_recall(cx: &Context<'_>) -> bool {
@@ -136,20 +72,17 @@ fn can_recall(cx: &Context<'_>) -> bool {
 pub fn offer_now(cx: &Context<'_>, args: &OpenArgs, node: &ExportObject, user: &Credentials) -> OpenDelegation {
     // In a cluster the delegation would have to be registered first.
     if cx.server.delegation_registry().is_some() || !can_recall(cx) {
-        return wanted_kind(cx, args, node).err().unwrap_or_else(|| refuse(args, NoDelegation::Resource(false)));
+        return check_wanted(cx, args, node).err().unwrap_or_else(|| refuse(args, NoDelegation::Resource(false)));
     }
-    choose_kind(cx, args, node).map_or_else(|refusal| refusal, |kind| delegate(cx, args, node, user, kind, 0))
+    check_allowed(cx, args, node).err().unwrap_or_else(|| delegate(cx, args, node, user))
 }
 
-/// Like [`offer_now`], but may wait for the source and the registry.
+/// Like [`offer_now`], but may wait for the registry.
 pub async fn offer(cx: &mut Context<'_>, args: &OpenArgs, node: &ExportObject, user: &Credentials) -> OpenDelegation {
-    let kind = match choose_kind(cx, args, node) {
-        Ok(kind) => kind,
-        Err(refusal) => return refusal,
-    };
-    let limit = if kind == DelegationKind::Write { space_limit(cx, node).await } else { Some(0) };
-    let Some(limit) = limit else { return refuse(args, NoDelegation::Resource(false)) };
-    let offered = delegate(cx, args, node, user, kind, limit);
+    if let Err(refusal) = check_allowed(cx, args, node) {
+        return refusal;
+    }
+    let offered = delegate(cx, args, node, user);
     match offered.stateid() {
         Some(stateid) if !register(cx, node, &stateid).await => refuse(args, NoDelegation::Contention(false)),
         _ => offered,
@@ -166,7 +99,7 @@ async fn register(cx: &mut Context<'_>, node: &ExportObject, stateid: &Stateid) 
     let info = server.files.of(key).delegation(key, client.id, stateid);
     let is_locked = server.locks().is_locked_by_another(key, client.id);
     let Some(info) = info.filter(|_| !is_locked) else { return false };
-    let unchanged_since = delegations::register(&**registry, &server.files, &info, client.ahead).await;
+    let unchanged_since = delegations::register(&**registry, &server.files, &info).await;
     guard.is_registered = unchanged_since.is_some();
     cx.began = cx.began.max(unchanged_since.unwrap_or(cx.began));
     unchanged_since.is_some()
@@ -200,78 +133,28 @@ fn refuse(args: &OpenArgs, reason: NoDelegation) -> OpenDelegation {
     }
 }
 
-fn delegate(
-    cx: &Context<'_>,
-    args: &OpenArgs,
-    node: &ExportObject,
-    user: &Credentials,
-    kind: DelegationKind,
-    limit: u64,
-) -> OpenDelegation {
+fn delegate(cx: &Context<'_>, args: &OpenArgs, node: &ExportObject, user: &Credentials) -> OpenDelegation {
     let is_reclaimed = matches!(args.claim, OpenClaim::Previous(_));
-    let cached = node.attributes_cached(cx.began).and_then(Result::ok);
-    // Only a file's owner may set arbitrary timestamps.
-    let delegates_times = kind == DelegationKind::Write
-        && args.share_access & open::WANT_DELEG_TIMESTAMPS != 0
-        && cx.client().is_ok_and(|client| client.ahead.times)
-        && cached.as_ref().is_some_and(|attrs| attrs.uid == user.uid);
-    let granted = match cached {
-        Some(attrs) if is_reclaimed || !cx.server.in_grace() => {
-            let granted = grant(cx, node, user, Terms { kind, space_limit: limit, delegates_times }, attrs.change);
-            granted.inspect(|stateid| {
-                let key = node.key();
-                if let Some(watch) = cx.server.files.of(key).write_watch(key, stateid) {
-                    watch.check(&attrs);
-                }
-            })
-        }
+    let granted = match node.attributes_cached(cx.began) {
+        Some(Ok(attrs)) if is_reclaimed || !cx.server.in_grace() => grant(cx, node, user, attrs.change),
         // The attributes are not cached, or other clients may still reclaim the file.
         _ => Err(NoDelegation::Resource(false)),
     };
-    let stateid = match granted {
-        Ok(stateid) => stateid,
-        Err(reason) => return refuse(args, reason),
-    };
     // An empty ACE: the client must send ACCESS for every user.
-    let (recall, permissions) = (false, Ace { kind: 0, flag: 0, access_mask: 0, who: LimitedOpaque::default() });
-    match kind {
-        DelegationKind::Read => OpenDelegation::Read(ReadDelegation { stateid, recall, permissions }),
-        DelegationKind::Write => {
-            let space_limit = SpaceLimit::Size(limit);
-            let granted = WriteDelegation { stateid, recall, space_limit, permissions };
-            if delegates_times { OpenDelegation::WriteAttributes(granted) } else { OpenDelegation::Write(granted) }
-        }
+    let permissions = Ace { kind: 0, flag: 0, access_mask: 0, who: LimitedOpaque::default() };
+    match granted {
+        Ok(stateid) => OpenDelegation::Read(ReadDelegation { stateid, recall: false, permissions }),
+        Err(reason) => refuse(args, reason),
     }
 }
 
-/// What a delegation allows its holder.
-#[derive(Clone, Copy)]
-struct Terms {
-    kind: DelegationKind,
-    /// The space limit of a write delegation, in bytes.
-    space_limit: u64,
-    /// The holder maintains the file's timestamps (RFC 9754 §5).
-    delegates_times: bool,
-}
-
-impl Terms {
-    const READ: Self = Self { kind: DelegationKind::Read, space_limit: 0, delegates_times: false };
-}
-
 /// Grants the calling client a delegation of an object whose change attribute is `change`.
-fn grant(
-    cx: &Context<'_>,
-    node: &ExportObject,
-    user: &Credentials,
-    terms: Terms,
-    change: u64,
-) -> Result<Stateid, NoDelegation> {
+fn grant(cx: &Context<'_>, node: &ExportObject, user: &Credentials, change: u64) -> Result<Stateid, NoDelegation> {
     // A delegation needs a back channel for its recall.
     let session = cx.session().ok().filter(|session| session.back.is_up()).ok_or(NoDelegation::Resource(false))?;
     let key = node.key();
     let (client, user, node) = (session.client.id, user.clone(), node.clone());
-    let Terms { kind, space_limit: ahead, delegates_times: keeps_times } = terms;
-    let request = DelegationRequest { client, user, node, kind, ahead, keeps_times, change };
+    let request = DelegationRequest { client, user, node, change };
     let granted = match cx.server.files.of(key) {
         // The table is locked, so a host's lock is either seen here, or its request sees this delegation.
         _ if is_locked_by_host(&cx.server.plane, key) => Err(NoDelegation::Contention(false)),
@@ -300,9 +183,9 @@ pub async fn get_dir_delegation(cx: &mut Context<'_>) -> Result<GetDirDelegation
         return Err(Status::NotSupp);
     }
     let change = node.attributes(cx.caller).await?.change;
-    let granted = match cx.server.in_grace() || !is_allowed(cx, node, false) {
+    let granted = match cx.server.in_grace() || !is_allowed(cx, node) {
         true => Err(NoDelegation::Resource(false)),
-        false => grant(cx, node, &cx.credentials(node), Terms::READ, change),
+        false => grant(cx, node, &cx.credentials(node), change),
     };
     let Ok(stateid) = granted else { return Ok(GetDirDelegationOk::Unavailable(false)) };
     if !register(cx, node, &stateid).await {
@@ -325,8 +208,7 @@ pub fn replace_open(
     opened: &Stateid,
 ) -> Option<Stateid> {
     let stateid = granted.stateid()?;
-    let writes = args.share_access & open::ACCESS_WRITE != 0;
-    if writes && matches!(granted, OpenDelegation::Read(_) | OpenDelegation::ReadAttributes(_)) {
+    if args.share_access & open::ACCESS_WRITE != 0 {
         return None;
     }
     let is_wanted = args.share_access & open::WANT_OPEN_XOR_DELEGATION != 0 && args.share_deny == 0;
@@ -342,33 +224,6 @@ pub fn replace_open(
     let is_closed = !files.has_pin(key) && files.close(key, cx.client().ok()?.id, opened).is_ok();
     cx.server.metrics.delegations.spared.increment(is_closed.into());
     is_closed.then_some(stateid)
-}
-
-/// Converts delegated timestamps to ordinary ones to set. Only the holder of a delegation that includes the timestamps
-/// may send them (RFC 9754 §5).
-pub fn with_times(
-    cx: &Context<'_>,
-    key: StateKey,
-    requested: Attributes,
-    stateid: &Stateid,
-) -> Result<Attributes, Status> {
-    let (accessed, modified) = (requested.time_deleg_access, requested.time_deleg_modify);
-    if accessed.or(modified).is_none() {
-        return Ok(requested);
-    }
-    let is_duplicate = accessed.is_some() && requested.time_access_set.is_some()
-        || modified.is_some() && requested.time_modify_set.is_some();
-    if is_duplicate {
-        return Err(Status::Inval);
-    }
-    cx.server.files.of(key).check_delegated_times(key, cx.client()?.id, &cx.real_stateid(stateid)?)?;
-    Ok(Attributes {
-        time_access_set: accessed.map(SetTime::ClientTime).or(requested.time_access_set),
-        time_modify_set: modified.map(SetTime::ClientTime).or(requested.time_modify_set),
-        time_deleg_access: None,
-        time_deleg_modify: None,
-        ..requested
-    })
 }
 
 /// Validates the delegation stateid in an OPEN claim.

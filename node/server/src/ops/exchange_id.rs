@@ -10,10 +10,7 @@ use forebay_proto::{
 };
 
 use super::Context;
-use crate::{
-    encryption::qualify_owner,
-    state::clients::{DelegationCapabilities, ExchangeRequest},
-};
+use crate::{encryption::qualify_owner, state::clients::ExchangeRequest};
 
 pub async fn run(cx: &Context<'_>, args: &ExchangeIdArgs) -> Result<ExchangeIdOk, Status> {
     // Server-to-server copy is not supported, so the flag for fencing is accepted but not returned.
@@ -59,17 +56,7 @@ pub async fn run(cx: &Context<'_>, args: &ExchangeIdArgs) -> Result<ExchangeIdOk
     let may_reclaim = server.in_grace() && recorded.as_ref().is_some_and(had_state);
     let principal = cx.principal();
     let (software, flags) = (&software(&args.implementation), args.flags);
-    let capabilities = delegation_capabilities(&args.implementation);
-    let request = ExchangeRequest {
-        owner,
-        verifier,
-        principal,
-        flags,
-        may_reclaim,
-        known: recorded_id,
-        software,
-        ahead: capabilities,
-    };
+    let request = ExchangeRequest { owner, verifier, principal, flags, may_reclaim, known: recorded_id, software };
     let has_state = |client| server.files.has_state(client);
     let exchanged = server.clients.lock().exchange_id(request, has_state, server.lease_ms(), server.now())?;
     if let Some(removed) = exchanged.removed {
@@ -104,55 +91,4 @@ fn software(client: &[ImplementationId]) -> String {
     let name = client.first().map(|client| String::from_utf8_lossy(&client.name)).unwrap_or_default();
     let words: Vec<&str> = name.split_whitespace().take(2).collect();
     words.join(" ").chars().take(64).collect()
-}
-
-/// Decides whether a client's software may get write delegations and delegated timestamps.
-///
-/// Linux before 6.7 reacts to a revoked write delegation with thousands of calls per second. Before 6.18, 6.17.9 and
-/// 6.12.59 it let any user who could write a file set its timestamps. A client that does not identify itself gets
-/// neither.
-fn delegation_capabilities(client: &[ImplementationId]) -> DelegationCapabilities {
-    let [client] = client else { return DelegationCapabilities::default() };
-    let name = String::from_utf8_lossy(&client.name);
-    let Some(release) = name.strip_prefix("Linux ") else { return DelegationCapabilities { data: true, times: true } };
-    let mut parts = release.split(|c: char| !c.is_ascii_digit()).map(|part| part.parse::<u32>().unwrap_or(0));
-    let mut next = || parts.next().unwrap_or(0);
-    let release = (next(), next(), next());
-    let checks_times = match release {
-        (6, 12, update) => update >= 59,
-        (6, 17, update) => update >= 9,
-        newer => newer >= (6, 18, 0),
-    };
-    DelegationCapabilities { data: release >= (6, 7, 0), times: checks_times }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn write_delegations_and_delegated_timestamps_depend_on_kernel_version() {
-        let of = |name: &str| {
-            let (domain, name) =
-                (LimitedOpaque::new("kernel.org").unwrap(), LimitedOpaque::new(name.to_owned()).unwrap());
-            delegation_capabilities(&[ImplementationId { domain, name, date: NfsTime::default() }])
-        };
-        for (release, data, times) in [
-            ("6.1.0-31-amd64 #1 SMP x86_64", false, false),
-            ("5.15.0", false, false),
-            ("6.7.0", true, false),
-            ("6.12.9+deb13", true, false),
-            ("6.12.59+deb13-amd64", true, true),
-            ("6.12.0-55.el10", true, false),
-            ("6.17.9", true, true),
-            ("6.18", true, true),
-            ("7.2.0-rc1", true, true),
-            ("6", false, false),
-            ("", false, false),
-        ] {
-            assert_eq!(of(&format!("Linux {release}")), DelegationCapabilities { data, times }, "{release}");
-        }
-        assert_eq!(of("macOS 15"), DelegationCapabilities { data: true, times: true }, "not a Linux client");
-        assert_eq!(delegation_capabilities(&[]), DelegationCapabilities::default(), "the implementation is unknown");
-    }
 }

@@ -12,7 +12,7 @@ use forebay_vfs::{
     volume::{MaxAge, caching::Stateless},
 };
 
-use super::{Context, FastResult, acl, delegations, stateless, write_delegation};
+use super::{Context, FastResult, acl, delegations, stateless};
 use crate::files::{ExportObject, Node, attributes, fast_attributes};
 
 /// Rejects write-only attributes, and masks out unsupported ones.
@@ -77,7 +77,7 @@ fn encode_now(cx: &Context<'_>, mask: &Bitmap) -> FastResult<Fattr> {
     }
     let attrs = match cx.cached_access.as_ref().and_then(|cached| cached.attributes.clone()) {
         Some(attrs) => attrs,
-        None => match write_delegation::attributes_cached(cx, file)? {
+        None => match file.attributes_cached(cx.began)? {
             Ok(attrs) => attrs,
             Err(error) => return Some(Err(error.into())),
         },
@@ -96,7 +96,7 @@ pub(super) async fn encode(cx: &Context<'_>, mask: &Bitmap) -> Result<Fattr, Sta
     let mut attrs = match cx.current()? {
         Node::Pseudo(directory) => attributes::of_pseudo(namespace, directory, mask, lease)?,
         Node::File(file) => {
-            let attrs = for_caller(cx, file, write_delegation::attributes(cx, file).await?);
+            let attrs = for_caller(cx, file, file.attributes_in_call(cx.caller, cx.began).await?);
             if fast_attributes::supports(mask) {
                 return fast_attributes::of_file(namespace, file, &attrs, mask);
             }

@@ -21,7 +21,6 @@ mod exclusive;
 mod failover_replay;
 pub mod getattr;
 pub mod getfh;
-pub(crate) mod holder;
 pub mod io_advise;
 pub mod layouts;
 pub mod link;
@@ -51,7 +50,6 @@ pub mod stateids;
 pub(crate) mod stateless;
 pub mod verify;
 pub mod write;
-pub mod write_delegation;
 pub mod xattr;
 
 mod context;
@@ -61,10 +59,7 @@ pub(crate) use context::{OutOfLine, RESULT_OVERHEAD};
 use forebay_proto::nfs4::{Stateid, Status, open as share};
 use forebay_vfs::{FileKind, Time, UNKNOWN_ID};
 
-use crate::{
-    files::{ExportObject, Node},
-    state::files::Need,
-};
+use crate::files::{ExportObject, Node};
 
 /// The result of an operation's fast path. `None` means that nothing was changed and its `run` must be called.
 pub(crate) type FastResult<T> = Option<Result<T, Status>>;
@@ -115,7 +110,6 @@ pub(crate) fn directory_of(node: &Node) -> Result<&Node, Status> {
 pub(crate) fn authorize_now(cx: &Context<'_>, node: &ExportObject, stateid: &Stateid, access: u32) -> FastResult<()> {
     match cx.stateid(stateid) {
         Ok(Stateid::ANONYMOUS | Stateid::READ_BYPASS) => None,
-        Ok(_) if write_delegation::has_writer(cx, node) => None,
         Ok(stateid) => authorize_by_open(cx, node, &stateid, access).transpose(),
         Err(status) => Some(Err(status)),
     }
@@ -160,20 +154,12 @@ pub(crate) async fn authorize(
                 _ => break,
             }
         }
-        authorize_by_permission(cx, node, access).await?;
-        // A writer recalls delegations itself, when it begins its mutation.
-        return if access == share::ACCESS_READ {
-            write_delegation::wait_for_writers(cx, node, Need::Look).await
-        } else {
-            Ok(())
-        };
+        return authorize_by_permission(cx, node, access).await;
     }
     if authorize_by_open(cx, node, &stateid, access)?.is_none() {
         authorize_by_permission(cx, node, access).await?;
     }
-    // An open excludes local write delegations, but not those at other nodes or those that a client migrated with.
-    write_delegation::wait_for_writers(cx, node, if access == share::ACCESS_READ { Need::Look } else { Need::Change })
-        .await
+    Ok(())
 }
 
 pub(crate) async fn authorize_by_permission(cx: &Context<'_>, node: &ExportObject, access: u32) -> Result<(), Status> {

@@ -11,7 +11,7 @@ use forebay_vfs::{AccessMask, Credentials, SetAttributes, SetTime, SourceError, 
 use super::{
     Context, EXPIRY_TRIES, FastResult, authorize, break_delegation, confirmation, delegations,
     exclusive::{self, Mark, with_times},
-    open_pin, recalls, regular, sync_mutated, wall_clock, write_delegation,
+    open_pin, recalls, regular, sync_mutated, wall_clock,
 };
 use crate::{
     cluster_state::locks::Refusal,
@@ -20,7 +20,7 @@ use crate::{
     state::{
         StateKey,
         clients::ClientShared,
-        files::{Conflict, Denied, Need, OpenRequest, ShareBits},
+        files::{Conflict, Denied, OpenRequest, ShareBits},
         recovery,
     },
 };
@@ -59,7 +59,7 @@ pub(crate) fn run_now(cx: &mut Context<'_>, args: &OpenArgs) -> FastResult<OpenO
     if access & open::ACCESS_WRITE != 0 {
         node.export.writable().ok()?;
     }
-    let rights = write_delegation::access_now(cx, &node, &user)?.ok()?;
+    let rights = node.rights_now(&user)?.ok()?;
     if denied_access(rights.may, access).is_some() {
         return None;
     }
@@ -211,7 +211,7 @@ async fn reserve(cx: &Context<'_>, node: &ExportObject, request: OpenRequest) ->
             }
             Err(Conflict::Status(status)) => return Err(status),
             Err(Conflict::Delegated) => {
-                recalls::recall_conflicting(cx, &[key], Need::of_open(request.access, request.deny)).await?;
+                recalls::recall_conflicting(cx, &[key]).await?;
             }
             // The share reservation may have been released at another node, and this replica may be lagging.
             Err(Conflict::Held(..)) if !is_current => {
@@ -384,7 +384,7 @@ pub(super) async fn create(
     let (file, created, change) = result;
     if created && guard.is_none() && cx.server.files.has_delegations() {
         // The name existed a moment ago, so the directory's delegations were not recalled.
-        recalls::recall_conflicting(cx, &[directory.key()], Need::Change).await?;
+        recalls::recall_conflicting(cx, &[directory.key()]).await?;
     }
     let node = cx.server.namespace.node(&directory.export, file).await?;
     regular(&node)?;

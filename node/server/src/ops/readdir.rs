@@ -19,16 +19,13 @@ use forebay_vfs::{
 
 use forebay_vfs::volume::caching::Stateless;
 
-use super::{Context, OutOfLine, delegations, recalls, write_delegation};
-use crate::{
-    files::{
-        Export, ExportObject, Namespace, Node, attributes,
-        fast_attributes::{AttrEncoder, FattrRef},
-        key::StateKey,
-        object::Detail,
-        tree::{Child, PseudoDirectory},
-    },
-    state::files::Need,
+use super::{Context, OutOfLine, delegations};
+use crate::files::{
+    Export, ExportObject, Namespace, Node, attributes,
+    fast_attributes::{AttrEncoder, FattrRef},
+    key::StateKey,
+    object::Detail,
+    tree::{Child, PseudoDirectory},
 };
 
 /// Cookies are the source's and stay valid across changes, so the verifier is constant. It is zero because some clients
@@ -272,8 +269,7 @@ impl Listing<'_, '_> {
         let mut encoder = AttrEncoder::new(namespace, mask, space, self.cx.server.lease_seconds());
         let empty = Attributes { rdattr_error: Some(Status::Ok), ..Attributes::default() }.to_fattr(&mask);
         for first in [true, false] {
-            let (mut unknown, mut written, mut listed) =
-                (Vec::new(), Vec::new(), write_delegation::ListedFiles::default());
+            let mut unknown = Vec::new();
             // Cache the last index, since nearly all entries are on one file system.
             let mut last = None;
             let mut index = |fsid: SourceFsid| match last {
@@ -282,12 +278,6 @@ impl Listing<'_, '_> {
                     let found = fsid_index(namespace, node, fsid, &mut unknown);
                     last = found.ok().map(|index| (fsid, index));
                     found
-                }
-            };
-            let mut note_writer = |fsid: u32, handle: &[u8]| {
-                if first && cx.server.files.has_write_delegations() {
-                    let file = StateKey::of(fsid, handle);
-                    written.extend(write_delegation::has_local_writer(cx, file).then_some(file));
                 }
             };
             let mut sink = |entry: DirectoryEntry<Arc<dyn Object>>| match entry.file {
@@ -301,10 +291,8 @@ impl Listing<'_, '_> {
                 Some(Err(error)) => self.push_result(entry.cookie, &entry.name, Err(error.into())),
                 Some(Ok(EntryObject::Open(file))) => {
                     let found = index(file.fsid());
-                    let attrs = found
-                        .inspect(|fsid| note_writer(*fsid, file.handle_bytes()))
-                        .map(|fsid| ExportObject { fsid, export: node.export.clone(), file })
-                        .and_then(|found| {
+                    let attrs =
+                        found.map(|fsid| ExportObject { fsid, export: node.export.clone(), file }).and_then(|found| {
                             let mut attrs = found.attributes_now().ok_or(Status::Delay)??;
                             attrs.change =
                                 delegations::change_for_holder(cx, || found.key(), &attrs).unwrap_or(attrs.change);
@@ -315,33 +303,24 @@ impl Listing<'_, '_> {
                     self.push_result(entry.cookie, &entry.name, attrs)
                 }
                 Some(Ok(EntryObject::Told { ref id, attributes: ref attrs })) => {
-                    if first {
-                        listed.add(cx, node, id, attrs.kind);
-                    }
-                    let attrs =
-                        index(id.fsid).inspect(|fsid| note_writer(*fsid, id.handle.as_bytes())).and_then(|fsid| {
-                            let entry = match delegations::change_for_holder(
-                                cx,
-                                || StateKey::of(fsid, id.handle.as_bytes()),
-                                attrs,
-                            ) {
-                                Some(change) => encoder.of_entry(fsid, id, &FileAttributes { change, ..attrs.clone() }),
-                                None => encoder.of_entry(fsid, id, attrs),
-                            };
-                            self.check_handle(fsid, || id.handle);
-                            entry
-                        });
+                    let attrs = index(id.fsid).and_then(|fsid| {
+                        let entry = match delegations::change_for_holder(
+                            cx,
+                            || StateKey::of(fsid, id.handle.as_bytes()),
+                            attrs,
+                        ) {
+                            Some(change) => encoder.of_entry(fsid, id, &FileAttributes { change, ..attrs.clone() }),
+                            None => encoder.of_entry(fsid, id, attrs),
+                        };
+                        self.check_handle(fsid, || id.handle);
+                        entry
+                    });
                     self.push_result(entry.cookie, &entry.name, attrs)
                 }
             };
             let limits = ListLimits { entries: ENTRIES_MAX, bytes: space_left };
             let end = node.list(caller, (cookie, limits), detail, &mut sink).await?;
-            // Attributes are wrong while a client has dirty data. Recall local holders first, since they may migrate.
-            if !written.is_empty() {
-                recalls::recall_conflicting(cx, &written, Need::Look).await?;
-            }
-            let were_written = listed.flush(cx).await?;
-            if unknown.is_empty() && written.is_empty() && !were_written || !first {
+            if unknown.is_empty() || !first {
                 if !end && self.has_pending_handle {
                     self.prefetch_handles(node).await;
                 }

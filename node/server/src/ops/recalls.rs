@@ -1,12 +1,12 @@
-//! Delegation recall, before another client mutates a file or reads one that the holder may have written (RFC 8881
-//! §10.4.5, §20.1, §20.2). Delegations that are not returned in time are revoked.
+//! Delegation recall, before another client mutates a file (RFC 8881 §10.4.5, §20.2).
+//! Delegations that are not returned in time are revoked.
 //!
 //! Invariants: a mutation begins only when no other client has a delegation of the file. An unresponsive holder delays
 //! only the calls for its own files.
 
 use std::{
     pin::pin,
-    sync::{Arc, Weak, atomic::Ordering},
+    sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 
@@ -16,9 +16,8 @@ use forebay_proto::nfs4::{
     callback::{CallbackOp, CbRecallArgs},
 };
 use forebay_vfs::{
-    FileAttributes, SourceError,
+    SourceError,
     delegation::{ClientLocation, DelegationHost, DelegationRecord, RecallStatus},
-    volume::MaxAge,
 };
 use futures_util::StreamExt;
 
@@ -30,7 +29,7 @@ use crate::{
     state::{
         StateKey,
         clients::MigrationState,
-        files::{DelegationInfo, DelegationKind, Need},
+        files::DelegationInfo,
         recall::{Outcome, Recall, Situation},
     },
 };
@@ -39,10 +38,6 @@ use crate::{
 const RECALL_RETRY: Duration = Duration::from_millis(500);
 /// How often a new recall checks whether the holder has a back channel. One that was just adopted is creating its session.
 const BACK_CHANNEL_POLL: Duration = Duration::from_millis(20);
-/// How often a draining node looks for write delegations. An adoption, or a grant that was under way, may add one.
-const RETURN_POLL: Duration = Duration::from_millis(100);
-/// The pause between attempts to resolve the files of adopted write delegations.
-const RESOLVE_RETRY: Duration = Duration::from_millis(200);
 /// How long a call waits for a recall before it gets DELAY. Clients wait at most a minute for a reply.
 const RECALL_WAIT: Duration = Duration::from_secs(20);
 /// How long a peer's recall request waits for the return before the peer has to ask again.
@@ -75,8 +70,8 @@ pub fn recall_oldest(server: &Arc<Server>, client: ClientId, file: StateKey) {
     oldest.into_iter().for_each(|holder| spawn_recall(server, holder, RecallReason::Limit));
 }
 
-/// Recalls other clients' conflicting delegations of these files, and waits until they are gone.
-pub async fn recall_conflicting(cx: &Context<'_>, files: &[StateKey], need: Need) -> Result<(), Status> {
+/// Recalls other clients' delegations of these files, and waits until they are gone.
+pub async fn recall_conflicting(cx: &Context<'_>, files: &[StateKey]) -> Result<(), Status> {
     // The deadline is for the whole call, which may need several files in turn.
     let (server, until) = (cx.server, tokio::time::Instant::from_std(cx.began) + RECALL_WAIT);
     let (client, mut waiting) = (caller(cx), None);
@@ -84,7 +79,7 @@ pub async fn recall_conflicting(cx: &Context<'_>, files: &[StateKey], need: Need
     loop {
         let mut returned = pin!(server.files.returned.notified());
         returned.as_mut().enable();
-        let holders = |file: &StateKey| server.files.of(*file).begin_recall(*file, client, need, server.now());
+        let holders = |file: &StateKey| server.files.of(*file).begin_recall(*file, client, server.now());
         let recalled: Vec<_> = files.iter().filter_map(holders).collect();
         if recalled.is_empty() {
             return Ok(());
@@ -102,7 +97,7 @@ pub async fn recall_conflicting(cx: &Context<'_>, files: &[StateKey], need: Need
 
 /// Resolves when this call is blocking its client's migration. The client that it waits for may in turn be waiting for
 /// that migration.
-pub(super) async fn blocks_migration(cx: &Context<'_>) {
+async fn blocks_migration(cx: &Context<'_>) {
     let Ok(client) = cx.client() else { return std::future::pending().await };
     // Cannot fail: the client owns the sender.
     let _ = client.watch_migration().wait_for(|state| *state != MigrationState::Here).await;
@@ -148,16 +143,10 @@ impl DelegationHost for ServerDelegationHost {
         let Some(server) = self.home_server(client) else { return RecallStatus::NotHere };
         let Some(key) = delegations::file_of(record) else { return RecallStatus::Returned };
         let until = tokio::time::Instant::now() + PEER_RECALL_WAIT;
-        while server.files.unresolved.contains(key) {
-            if tokio::time::Instant::now() >= until {
-                return pending_status(&server);
-            }
-            tokio::time::sleep(RESOLVE_RETRY).await;
-        }
         loop {
             let mut returned = pin!(server.files.returned.notified());
             returned.as_mut().enable();
-            let recalled = server.files.of(key).begin_recall(key, None, Need::Change, server.now());
+            let recalled = server.files.of(key).begin_recall(key, None, server.now());
             let Some(recalled) = recalled else { return absent_status(&server, client) };
             recalled.into_iter().for_each(|holder| spawn_recall(&server, holder, RecallReason::Conflict));
             if tokio::time::timeout_at(until, returned).await.is_err() {
@@ -170,15 +159,11 @@ impl DelegationHost for ServerDelegationHost {
         let client = ClientId(record.client);
         let Some(server) = self.home_server(client) else { return RecallStatus::NotHere };
         let Some(key) = delegations::file_of(record) else { return RecallStatus::Returned };
-        if server.files.unresolved.contains(key) {
-            return RecallStatus::Asked;
-        }
-        // A newly adopted client may have a read delegation of a file that others here are mutating. A write delegation
-        // would have been flushed first.
-        if record.is_to_write || !server.files.of(key).is_changed_by_another(key, client) {
+        // A newly adopted client may have a read delegation of a file that others here are mutating.
+        if !server.files.of(key).is_changed_by_another(key, client) {
             return absent_status(&server, client);
         }
-        let recalled = server.files.of(key).begin_recall(key, None, Need::Change, server.now());
+        let recalled = server.files.of(key).begin_recall(key, None, server.now());
         recalled.into_iter().flatten().for_each(|holder| spawn_recall(&server, holder, RecallReason::Conflict));
         RecallStatus::Asked
     }
@@ -205,7 +190,7 @@ impl DelegationHost for ServerDelegationHost {
 }
 
 /// Returns a file's handle, after waiting for its registration if necessary.
-pub(super) async fn handle(server: &Server, node: ExportObject) -> Result<FileHandle, Status> {
+async fn handle(server: &Server, node: ExportObject) -> Result<FileHandle, Status> {
     let node = Node::File(node);
     let handle = server.namespace.handle(&node)?;
     server.namespace.node_registered(&node).await?;
@@ -217,7 +202,7 @@ fn spawn_recall(server: &Arc<Server>, holder: DelegationInfo, mut reason: Recall
     let server = server.clone();
     server.metrics.delegations.recalled.increment(1);
     tokio::spawn(async move {
-        let DelegationInfo { client, user, stateid, node, kind, ahead: space_limit, .. } = holder;
+        let DelegationInfo { client, user, stateid, node, is_write, .. } = holder;
         // The holder registers its local opens during the recall, and goes on reading.
         if reason == RecallReason::Removed && open_pin::retain(&server, &node, &user).await {
             reason = RecallReason::Changed;
@@ -227,7 +212,7 @@ fn spawn_recall(server: &Arc<Server>, holder: DelegationInfo, mut reason: Recall
             return;
         }
         let (key, since, began) = (node.key(), server.now(), Instant::now());
-        let (mut recall, mut needs_whole_lease) = (Recall::new(began), space_limit > 0);
+        let (mut recall, mut needs_whole_lease) = (Recall::new(began), is_write);
         let handle = handle(&server, node).await.unwrap_or_default();
         let is_held_back = || server.clients.lock().shared(client).is_some_and(|holder| holder.is_held_back());
         while server.files.of(key).is_delegated(key, client, &stateid) {
@@ -241,15 +226,14 @@ fn spawn_recall(server: &Arc<Server>, holder: DelegationInfo, mut reason: Recall
                 recall.on_reply(status, Instant::now());
                 recall.advance(server.may_mutate(), is_held_back(), Instant::now());
             }
-            // A relay of an earlier release passes no callbacks, which is not the holder's fault.
+            // A relay may pass no callbacks, which is not the holder's fault.
             let lacks_channel = !recall.is_acknowledged() && server.sessions.with_back_channel(client).is_none();
             if lacks_channel {
                 let is_busy = server.sessions.of_client(client).iter().any(|session| session.busy(None));
                 needs_whole_lease |=
                     server.clients.lock().shared(client).is_some_and(|holder| holder.mark_unreachable(since, is_busy));
             }
-            let is_unconfirmed =
-                kind == DelegationKind::Read && server.files.of(key).is_unconfirmed(key, client, &stateid);
+            let is_unconfirmed = !is_write && server.files.of(key).is_unconfirmed(key, client, &stateid);
             let is_removed = reason == RecallReason::Removed;
             match recall.outcome(Situation { lease, needs_whole_lease, is_unconfirmed, is_removed }) {
                 Outcome::Wait => {}
@@ -271,35 +255,6 @@ fn forget(server: &Server, key: StateKey, client: ClientId, stateid: &Stateid) {
     server.files.returned.notify_waiters();
 }
 
-/// Compares attributes that were requested in `pause` with the delegation's baseline. They prove nothing if the holder
-/// has begun a mutation since.
-pub(super) fn is_unchanged(
-    server: &Server,
-    info: &DelegationInfo,
-    pause: Option<u64>,
-    attributes: &FileAttributes,
-) -> bool {
-    let key = info.node.key();
-    let mut files = server.files.of(key);
-    let watch = files.write_watch(key, &info.stateid).filter(|watch| pause.is_some() && watch.pause() == pause);
-    watch.is_none_or(|watch| watch.check(attributes))
-}
-
-/// Recalls all delegations of a file that changed without their holders' knowledge.
-pub(super) fn recall_changed(server: &Arc<Server>, file: StateKey) {
-    let recalled = server.files.of(file).begin_recall(file, None, Need::Change, server.now());
-    recalled.into_iter().flatten().for_each(|holder| spawn_recall(server, holder, RecallReason::Changed));
-}
-
-/// As [`recall_changed`], if the change is not known from attributes that the delegation's watch has compared.
-pub(super) fn recall_outdated(server: &Arc<Server>, info: &DelegationInfo) {
-    let key = info.node.key();
-    if let Some(watch) = server.files.of(key).write_watch(key, &info.stateid) {
-        watch.set_outdated();
-    }
-    recall_changed(server, key);
-}
-
 /// After STALE, recalls the delegations of the current file, or of the one that PUTFH named. Returns `true` if the caller
 /// has one and should get DELAY: while Linux has the delegation, its one retry would not look the name up again.
 pub(crate) fn recall_vanished(cx: &Context<'_>, put: Option<&FileHandle>) -> bool {
@@ -311,64 +266,20 @@ pub(crate) fn recall_vanished(cx: &Context<'_>, put: Option<&FileHandle>) -> boo
     let Some(key) = key else { return false };
     let is_readable = current.is_some_and(|node| matches!(node.attributes_now(), Some(Ok(_))));
     let reason = if is_readable { RecallReason::Changed } else { RecallReason::Removed };
-    let recalled = server.files.of(key).begin_recall(key, None, Need::Change, server.now()).unwrap_or_default();
+    let recalled = server.files.of(key).begin_recall(key, None, server.now()).unwrap_or_default();
     let is_holder = recalled.iter().any(|holder| Some(holder.client) == caller(cx));
     recalled.into_iter().for_each(|holder| spawn_recall(server, holder, reason));
     is_holder
 }
 
-/// Stops granting write delegations, recalls them all, and waits until they are gone.
-pub(crate) async fn recall_writes(server: &Arc<Server>) {
-    server.recalls_writes.store(true, Ordering::Release);
-    while server.files.delegations().1 > 0 {
-        let unrecalled = server.files.delegated(0, 1).into_iter().filter(|info| info.kind == DelegationKind::Write);
-        unrecalled.for_each(|info| recall_changed(server, info.node.key()));
-        tokio::time::sleep(RETURN_POLL).await;
-    }
-}
-
-/// After EDQUOT or ENOSPC, recalls the caller's write delegations that promise space on the current file system.
-pub(crate) fn check_space(cx: &Context<'_>, status: Status) {
-    let (Status::Dquot | Status::NoSpc, Ok(node)) = (status, cx.file()) else { return };
-    let (server, uid) = (cx.server, cx.uid(node));
-    if server.quotas.set_exhausted(node.fsid, uid, server.now()) {
-        let is_affected = |info: &DelegationInfo| info.ahead > 0 && info.node.fsid == node.fsid && info.user.uid == uid;
-        let affected = server.files.delegated(0, 1).into_iter().filter(is_affected);
-        affected.for_each(|info| recall_changed(server, info.node.key()));
-    }
-}
-
 /// Revalidates delegated files as often as the exports' policies require. Nothing else would, since their holders send
 /// no calls.
 pub async fn watch(server: Arc<Server>) {
-    tokio::join!(revalidate_delegated(&server), resolve_adopted(&server));
-}
-
-async fn resolve_adopted(server: &Server) {
-    loop {
-        tokio::time::sleep(RESOLVE_RETRY).await;
-        let Some(registry) = server.delegation_registry().filter(|_| !server.files.unresolved.is_empty()) else {
-            continue;
-        };
-        for client in delegations::retry_unresolved(&**registry, &server.namespace, &server.files).await {
-            server.clients.lock().shared(client).into_iter().for_each(|client| client.flag_lost_delegations());
-        }
-    }
-}
-
-/// Installs an unresolved delegation of the current file, whose stateid the next operation may use.
-pub(crate) fn install_unresolved(cx: &Context<'_>) {
-    if let Ok(node) = cx.file() {
-        delegations::install_unresolved(&cx.server.files, node);
-    }
-}
-
-async fn revalidate_delegated(server: &Arc<Server>) {
     let mut ticks = tokio::time::interval(REVALIDATE_TICK);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     for part in 0.. {
         ticks.tick().await;
-        revalidate_each(server, server.files.delegated(part, REVALIDATE_PARTS)).await;
+        revalidate_each(&server, server.files.delegated(part, REVALIDATE_PARTS)).await;
     }
 }
 
@@ -384,30 +295,15 @@ async fn revalidate_each(server: &Arc<Server>, holders: Vec<DelegationInfo>) {
 }
 
 async fn revalidate(server: &Arc<Server>, holder: DelegationInfo) {
-    let DelegationInfo { user, stateid, node, kind, .. } = &holder;
+    let DelegationInfo { user, stateid, node, is_write, .. } = &holder;
     let exports = server.namespace.tree();
     let export = exports.exports().iter().find(|export| export.id() == node.export.id());
     let key = node.key();
-    let pause = server.files.of(key).write_watch(key, stateid).and_then(|watch| watch.pause());
-    let timeout = node.volume().attribute_timeout();
-    if server.files.of(key).write_watch(key, stateid).is_some_and(|watch| watch.is_overdue(server.now(), timeout)) {
-        return recall_outdated(server, &holder);
-    }
-    if *kind == DelegationKind::Write && pause.is_none() {
-        return;
-    }
-    // No node holds a grant for a file that a client writes, so each check would be a call to the source.
-    let recent = || {
-        node.volume()
-            .cached_attributes(&*node.file, MaxAge::AttributeTimeout)
-            .filter(|_| *kind == DelegationKind::Write)
-    };
-    let mut attrs = match node.attributes_now().or_else(recent) {
+    let mut attrs = match node.attributes_now() {
         Some(attrs) => attrs,
         None => node.volume().attributes(user, &node.file).await,
     };
-    let is_write = *kind == DelegationKind::Write;
-    let is_kept = || node.volume().keeps_delegation(&*node.file, is_write);
+    let is_kept = || node.volume().keeps_delegation(&*node.file);
     // One call caches a small file's data again, which costs less than a recall and the holder's next OPEN.
     if attrs.is_ok()
         && node.file.is_small()
@@ -419,21 +315,18 @@ async fn revalidate(server: &Arc<Server>, holder: DelegationInfo) {
     // A file that has only lost its names can still be opened by the holder, which needs that for its local opens.
     let is_gone = export.is_none() || attrs == Err(SourceError::Stale);
     let is_valid = match attrs {
-        _ if is_gone => false,
+        _ if is_gone || *is_write => false,
         Ok(attrs) if attrs.links == 0 => false,
-        _ if !is_kept() || !node.may_delegate(user, is_write) => false,
-        Ok(attrs) if *kind == DelegationKind::Read => server.files.of(key).check_unchanged(key, stateid, attrs.change),
-        Ok(attrs) => is_unchanged(server, &holder, pause, &attrs),
-        // On an error keep a write delegation, since its holder could not flush and would lose its data.
-        Err(_) => *kind == DelegationKind::Write,
+        _ if !is_kept() || !node.may_delegate(user) => false,
+        Ok(attrs) => server.files.of(key).check_unchanged(key, stateid, attrs.change),
+        Err(_) => false,
     };
-    let required = if *kind == DelegationKind::Write { Delegations::On } else { Delegations::Read };
-    if is_valid && export.is_some_and(|export| server.delegation_mode(export) >= required) {
+    if is_valid && export.is_some_and(|export| server.delegation_mode(export) != Delegations::Off) {
         // Clients return unused delegations, so this file counts as being read.
         node.volume().tell_access(user, &node.file);
         return;
     }
-    let recalled = server.files.of(key).begin_recall(key, None, Need::Change, server.now());
+    let recalled = server.files.of(key).begin_recall(key, None, server.now());
     let reason = if is_gone { RecallReason::Removed } else { RecallReason::Changed };
     recalled.into_iter().flatten().for_each(|holder| spawn_recall(server, holder, reason));
 }

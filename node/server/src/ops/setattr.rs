@@ -8,7 +8,7 @@ use forebay_proto::nfs4::{
 };
 
 use super::{
-    Context, acl, authorize, break_delegation, delegations, regular,
+    Context, acl, authorize, break_delegation, regular,
     stateless::{self, Change},
     sync_mutated,
 };
@@ -41,7 +41,6 @@ async fn set(cx: &Context<'_>, args: &SetAttrArgs) -> Result<Bitmap, Status> {
 async fn set_plain(cx: &Context<'_>, node: &ExportObject, fattr: &Fattr, stateid: &Stateid) -> Result<Bitmap, Status> {
     let requested = attributes::map_owners(cx.server.id_map(), Attributes::from_fattr(fattr)?).await;
     let mask = requested.mask();
-    let requested = delegations::with_times(cx, node.key(), requested, stateid)?;
     // RFC 8275 §4.2: a umask is valid only on creation.
     if requested.mode_umask.is_some() {
         return Err(Status::Inval);
@@ -57,8 +56,6 @@ async fn set_plain(cx: &Context<'_>, node: &ExportObject, fattr: &Fattr, stateid
     let _guard = break_delegation::begin(cx, node).await?;
     // Resizing was authorized above. The mode may have changed since the open, and is not checked again.
     match node.set_attributes(cx.caller, &set, sized).await {
-        // The file's owner has changed, so it keeps the timestamps of the last write.
-        Err(Status::Perm | Status::Access) if mask.is_subset_of(&attributes::DELEGATED) => return Ok(Bitmap::EMPTY),
         set => set?,
     }
     sync_mutated(cx, [node]).await?;

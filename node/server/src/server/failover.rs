@@ -1,6 +1,6 @@
 //! Client migration: adopting the clients of a failed or draining node, and releasing this node's own.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use forebay_meta::{
     Command, MetadataError, Reply,
@@ -10,20 +10,13 @@ use forebay_proto::nfs4::{
     ClientId,
     callback::{CallbackOp, CbRecallSlotArgs},
 };
-use forebay_vfs::delegation::UNREACHABLE_HOLDER_WAIT_MS;
 use futures_util::{FutureExt as _, future::join_all};
 
 use super::{Failover, Server};
-use crate::{
-    cluster_state::delegations::{self, AdoptedDelegations},
-    state::clients::{DelegationCapabilities, MigrationState},
-};
+use crate::{cluster_state::delegations, state::clients::MigrationState};
 
 /// How long a migration waits for the registry to record returned delegations. One of its nodes may not respond.
 const RETURNS_TIMEOUT: Duration = Duration::from_millis(250);
-/// A shorter gap in the node lease costs no delegation. The margin covers the time before the gap in which the holder was
-/// unreachable already.
-const GAP_WITHOUT_REVOCATIONS: Duration = Duration::from_millis(UNREACHABLE_HOLDER_WAIT_MS * 2 / 3);
 
 /// Marks a client as being adopted until dropped.
 struct AdoptionGuard<'a> {
@@ -79,13 +72,12 @@ impl Server {
         }
     }
 
-    /// Drops what the cluster has taken from this node during a gap in its lease that ends at `until`: clients that were
-    /// adopted or removed, and delegations that were revoked.
+    /// Drops what the cluster has taken from this node during a gap in its lease: clients that were adopted or removed.
     ///
     /// # Errors
     ///
     /// The metadata store is unavailable.
-    pub(super) async fn drop_lost_state(&self, until: Instant) -> Result<(), MetadataError> {
+    pub(super) async fn drop_lost_state(&self) -> Result<(), MetadataError> {
         // A client is confirmed after its record is committed, so the replica will have the records of these.
         let mut removed = self.clients.lock().ids();
         self.plane.catch_up().await?;
@@ -96,22 +88,7 @@ impl Server {
             tracing::warn!(client = client.0, name, "client was removed while this node had no lease");
             self.supersede(client);
         }
-        if until.checked_sub(GAP_WITHOUT_REVOCATIONS).is_some_and(|at| !self.mutations.lease.is_valid_at(at)) {
-            self.apply_revocations().await;
-        }
         Ok(())
-    }
-
-    /// Revokes the write delegations that file owners have revoked while they could not reach this node. Read delegations
-    /// are recalled during such a gap anyway.
-    async fn apply_revocations(&self) {
-        let Some(registry) = self.delegation_registry() else { return };
-        let claims = self.files.write_holders().into_iter().map(|client| async move {
-            for (key, stateid) in delegations::claim_revoked(&**registry, client).await {
-                self.revoke_delegation(key, client, &stateid);
-            }
-        });
-        join_all(claims).await;
     }
 
     /// Whether the metadata store assigns a client to this node that is not in its tables. That happens if the leader
@@ -179,13 +156,13 @@ impl Server {
                 }
             }
         }
-        let AdoptedDelegations { is_all: is_complete, may: capabilities } = match self.delegation_registry() {
+        let is_complete = match self.delegation_registry() {
             Some(registry) => delegations::adopt(&**registry, &self.namespace, &self.files, client).await,
-            None => AdoptedDelegations { is_all: true, may: DelegationCapabilities::default() },
+            None => true,
         };
         let mut clients = self.clients.lock();
         clients.has_floating_addresses = self.endpoints.is_used();
-        let is_adopted = clients.adopt_with(record, capabilities, self.now());
+        let is_adopted = clients.adopt(record, self.now());
         if let Some(shared) = clients.shared(client).filter(|_| !is_complete) {
             shared.flag_lost_delegations();
         }

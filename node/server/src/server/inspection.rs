@@ -9,9 +9,9 @@ use super::Server;
 pub use crate::state::reports::{ClientReport, StateKind, StateReport};
 use crate::{
     files::name_table::NameKey,
-    state::nfs3_locks::is_listed_by,
     state::{
-        files::{DelegationInfo, DelegationKind},
+        files::DelegationInfo,
+        nfs3_locks::is_listed_by,
         reports::{FileLabel, Held},
     },
 };
@@ -102,9 +102,8 @@ impl Server {
     }
 
     fn visit_state(&self, mut visit: impl FnMut(FileKey, FileLabel, Held)) {
-        for DelegationInfo { node, kind, client, .. } in self.files.delegated(0, 1) {
-            let held =
-                Held { kind: StateKind::Delegation, client, is_write: kind == DelegationKind::Write, range: None };
+        for DelegationInfo { node, is_write, client, .. } in self.files.delegated(0, 1) {
+            let held = Held { kind: StateKind::Delegation, client, is_write, range: None };
             visit(FileKey::of_digest(node.key().0), FileLabel { fsid: node.fsid, inode: node.inode() }, held);
         }
         let (are_stored, mut labels) = (self.locks().are_stored(), HashMap::new());

@@ -21,7 +21,6 @@ use forebay_proto::{
     },
     rpc::AuthFlavor,
 };
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -63,31 +62,9 @@ impl ClientPrincipal {
     }
 }
 
-/// What a client's software may safely cache under a write delegation.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DelegationCapabilities {
-    /// Dirty data, which any write delegation implies.
-    pub data: bool,
-    /// Delegated timestamps.
-    pub times: bool,
-}
-
-/// The low word of a client ID is a counter below this bit, followed by the client's [`DelegationCapabilities`]. The
-/// node that adopts a client never sees its EXCHANGE_ID, and so reads the capabilities there. Earlier releases left
-/// both bits zero.
-const CAPABILITY_BIT: u32 = 30;
-
-impl DelegationCapabilities {
-    fn to_bits(self) -> u64 {
-        (u64::from(self.data) | u64::from(self.times) << 1) << CAPABILITY_BIT
-    }
-
-    /// Adds the capabilities that a client ID contains.
-    fn with_id_bits(self, id: ClientId) -> Self {
-        let bits = id.0 >> CAPABILITY_BIT;
-        Self { data: self.data || bits & 1 != 0, times: self.times || bits & 2 != 0 }
-    }
-}
+/// The low word of a client ID is a counter below this. Release 0.3.0 takes the bits above for leave to grant write
+/// delegations.
+const COUNTER_END: u32 = 1 << 30;
 
 /// The client state that a session's operations use without locking the client table.
 #[derive(Debug)]
@@ -114,7 +91,6 @@ pub struct ClientShared {
     held_back: AtomicU32,
     /// This state has left the client table. The client may have returned since, with a new one.
     was_removed: AtomicBool,
-    pub ahead: DelegationCapabilities,
     /// Its TLS identity. See [`owner_suffix`].
     pub mark: Option<Box<[u8]>>,
     /// A hash of its client owner, which survives restarts of the client and of this node.
@@ -126,7 +102,7 @@ pub struct ClientShared {
 
 impl ClientShared {
     /// The state of a new client that may not reclaim.
-    fn new(id: ClientId, owner: &[u8], capabilities: DelegationCapabilities, now: Now) -> Self {
+    fn new(id: ClientId, owner: &[u8], now: Now) -> Self {
         Self {
             id,
             renewed: AtomicU64::new(now.0),
@@ -141,7 +117,6 @@ impl ClientShared {
             is_unreachable: AtomicBool::new(false),
             held_back: AtomicU32::new(0),
             was_removed: AtomicBool::new(false),
-            ahead: capabilities,
             mark: owner_suffix(owner),
             digest: xxh3_64(owner),
             address: std::sync::OnceLock::new(),
@@ -411,12 +386,11 @@ impl Clients {
         if self.clients.len() >= CLIENTS_MAX {
             return Err(Status::Delay);
         }
-        let id = ClientId(u64::from(self.epoch) << 32 | request.ahead.to_bits() | u64::from(self.next));
-        self.next = Some(self.next + 1).filter(|next| *next < 1 << CAPABILITY_BIT).ok_or(Status::ServerFault)?;
+        let id = ClientId(u64::from(self.epoch) << 32 | u64::from(self.next));
+        self.next = Some(self.next + 1).filter(|next| *next < COUNTER_END).ok_or(Status::ServerFault)?;
         // Copy the key, because a slice would keep the request's whole record in memory.
         let owner = Bytes::copy_from_slice(request.owner);
-        let shared =
-            ClientShared { may_reclaim: request.may_reclaim, ..ClientShared::new(id, &owner, request.ahead, now) };
+        let shared = ClientShared { may_reclaim: request.may_reclaim, ..ClientShared::new(id, &owner, now) };
         let client = Client {
             shared: Arc::new(shared),
             owner: owner.clone(),
@@ -437,11 +411,6 @@ impl Clients {
 
     /// Adopts a client under its existing client ID. Returns `false` if its record is invalid or it is already here.
     pub fn adopt(&mut self, record: &ClientRecord, now: Now) -> bool {
-        self.adopt_with(record, DelegationCapabilities::default(), now)
-    }
-
-    /// Like [`Clients::adopt`], with the capabilities that the client's delegation records show.
-    pub fn adopt_with(&mut self, record: &ClientRecord, caps: DelegationCapabilities, now: Now) -> bool {
         let id = ClientId(record.clientid);
         let Some(principal) = ClientPrincipal::from_bytes(&record.principal.0) else { return false };
         if self.clients.contains_key(&id) {
@@ -455,7 +424,7 @@ impl Clients {
             // A graceful migration leaves no call unanswered, but the move of a floating address before it may.
             failed_over_at: (record.home != Home::NONE || self.has_floating_addresses).then_some(now),
             layouts: Layouts::of_adopted_client(now),
-            ..ClientShared::new(id, &owner, caps.with_id_bits(id), now)
+            ..ClientShared::new(id, &owner, now)
         };
         let client = Client {
             shared: Arc::new(shared),
@@ -692,7 +661,6 @@ pub struct ExchangeRequest<'a> {
     pub known: Option<u64>,
     /// The client's implementation name and version.
     pub software: &'a str,
-    pub ahead: DelegationCapabilities,
 }
 
 fn exchanged(client: &Client) -> Exchanged {

@@ -8,11 +8,13 @@ mod delegations;
 mod locking;
 mod opens;
 mod pins;
-mod unresolved;
 
 use std::{
     collections::HashSet,
-    sync::{Arc, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
 };
 
 use ahash::HashMap;
@@ -24,9 +26,9 @@ use tokio::sync::Notify;
 use xxhash_rust::xxh3::xxh3_64;
 
 pub(crate) use self::aliases::Requested;
-pub use self::delegations::{DelegationInfo, DelegationKind, DelegationRequest, Need, RegistryId};
+pub use self::delegations::{DelegationInfo, DelegationRequest, RegistryId};
 use self::{
-    delegations::{Delegations, Totals, is_delegation},
+    delegations::{Delegations, is_delegation},
     opens::{Open, OpenFiles, Opens},
 };
 use super::{
@@ -146,8 +148,7 @@ pub struct Freed {
 #[derive(Debug)]
 pub struct StateTable {
     shards: Box<[Mutex<FileTable>]>,
-    delegated: Arc<Totals>,
-    pub(crate) unresolved: unresolved::UnresolvedDelegations,
+    delegated: Arc<AtomicUsize>,
     /// Locked before a shard, never after.
     aliases: Mutex<aliases::Aliases>,
     /// Notified when a delegation is returned or revoked.
@@ -157,18 +158,12 @@ pub struct StateTable {
 impl StateTable {
     /// Creates empty tables. Stateids contain the boot epoch `epoch`.
     pub fn new(epoch: u32) -> Self {
-        let delegated = Arc::new(Totals::default());
+        let delegated = Arc::new(AtomicUsize::default());
         let table = |shard| {
             let delegations = Delegations::new(delegated.clone());
             Mutex::new(FileTable { delegations, ..FileTable::new(shard as u8, epoch) })
         };
-        Self {
-            shards: (0..SHARDS).map(table).collect(),
-            delegated,
-            unresolved: Default::default(),
-            aliases: Mutex::default(),
-            returned: Notify::new(),
-        }
+        Self { shards: (0..SHARDS).map(table).collect(), delegated, aliases: Mutex::default(), returned: Notify::new() }
     }
 
     /// The shard of a file.
@@ -184,12 +179,7 @@ impl StateTable {
 
     /// Whether any client has a delegation.
     pub fn has_delegations(&self) -> bool {
-        self.delegated.all.load(Ordering::Acquire) > 0
-    }
-
-    /// Whether any client has a write delegation.
-    pub fn has_write_delegations(&self) -> bool {
-        self.delegated.writes.load(Ordering::Acquire) > 0
+        self.delegations() > 0
     }
 
     /// Returns the delegations to revalidate in one of `parts` groups of shards.
@@ -197,26 +187,14 @@ impl StateTable {
         self.shards.iter().skip(part % parts).step_by(parts).flat_map(|shard| shard.lock().to_revalidate()).collect()
     }
 
-    /// The clients that hold write delegations.
-    pub(crate) fn write_holders(&self) -> HashSet<ClientId> {
-        self.shards.iter().flat_map(|shard| shard.lock().write_holders()).collect()
-    }
-
     /// Whether a client has any delegation.
     pub(crate) fn is_holder(&self, client: ClientId) -> bool {
         self.has_delegations() && self.shards.iter().any(|shard| shard.lock().delegations.is_holder(client))
     }
 
-    /// The sum of the space limits of all write delegations.
-    pub fn reserved_space(&self) -> u64 {
-        self.delegated.reserved_space.load(Ordering::Acquire)
-    }
-
-    /// The numbers of read and of write delegations.
-    pub fn delegations(&self) -> (usize, usize) {
-        let Totals { all, writes, .. } = &*self.delegated;
-        let writes = writes.load(Ordering::Acquire);
-        (all.load(Ordering::Acquire).saturating_sub(writes), writes)
+    /// The number of delegations.
+    pub fn delegations(&self) -> usize {
+        self.delegated.load(Ordering::Acquire)
     }
 
     /// Whether a client has any open, and thus possibly locks. Delegations do not count.
@@ -226,7 +204,6 @@ impl StateTable {
 
     /// Frees everything a client holds.
     pub fn release_client(&self, client: ClientId) {
-        self.unresolved.release_client(client);
         for shard in &self.shards {
             let pins = shard.lock().release_client(client);
             drop(pins);
@@ -427,7 +404,9 @@ impl FileTable {
             self.prune(file);
             return Err(Conflict::Held(holder, Denied::Share));
         }
-        if self.delegations.has_conflict(file, Some(request.client), Need::of_open(request.access, request.deny)) {
+        if delegations::conflicts(request.access, request.deny)
+            && self.delegations.has_conflict(file, Some(request.client))
+        {
             self.prune(file);
             return Err(Conflict::Delegated);
         }
@@ -507,7 +486,7 @@ impl FileTable {
         let closed = state.opens.find(client, &stateid.other).ok_or(Status::BadStateid)?;
         check_seqid(stateid.seqid, closed.seqid)?;
         if closed.access & open::ACCESS_WRITE != 0 {
-            self.delegations.closed_by(file, client);
+            self.delegations.changed_by(file, Some(client));
         }
         state.in_doubt.retain(|owner| owner.client != client);
         let is_last = state.opens.of(client).iter().all(|open| open.other == stateid.other || open.is_placeholder);

@@ -10,7 +10,6 @@ pub mod drc;
 pub(crate) mod duplicate_names;
 pub(crate) mod fair_share;
 pub mod files;
-pub mod free_space;
 pub(crate) mod grace;
 pub(crate) mod holds;
 mod layout_backoff;
@@ -28,7 +27,6 @@ pub mod sessions;
 pub(crate) mod stale_opens;
 pub(crate) mod turns;
 pub(crate) mod waiting;
-pub(crate) mod write_watch;
 
 pub use crate::files::key::StateKey;
 

@@ -38,8 +38,7 @@ use forebay_server::{
     ops::recalls::ServerDelegationHost,
     state::{
         Now,
-        clients::DelegationCapabilities,
-        files::{DelegationInfo, DelegationKind, DelegationRequest},
+        files::{DelegationInfo, DelegationRequest},
     },
 };
 use forebay_vfs::delegation::{DelegationHost as _, DelegationRecord, RecallStatus};
@@ -69,7 +68,7 @@ async fn read_delegation_is_granted_used_and_returned(through: Mode) {
     let lab = lab(through, Delegations::Read);
     lab.files().put("file", "content");
     let running = lab.start().await;
-    let mut holder = Holder::connect(running.options("a", 0), OnRecall::Return, None).await;
+    let mut holder = Holder::connect(running.options("a", 0), OnRecall::Return).await;
     let stateid = holder.read_delegation("file").await;
     let read_it = |stateid| at_then("data/file", [read(stateid, 0, 100)]);
     assert_eq!(&value!(done(&holder.session, read_it(stateid)).await, Read).data[..], b"content");
@@ -82,7 +81,7 @@ async fn read_delegation_is_granted_used_and_returned(through: Mode) {
     assert_eq!(holder.take_callbacks(), [], "another reader causes no recall");
     done(&holder.session, at_then("data/file", [return_op(stateid)])).await;
     assert_eq!(status(&holder.session, at_then("data/file", [return_op(stateid)])).await, Status::BadStateid);
-    assert_eq!(running.server.files.delegations(), (0, 0));
+    assert_eq!(running.server.files.delegations(), 0);
 }
 
 /// In real time, because a paused clock stands still while a task is busy.
@@ -96,7 +95,7 @@ async fn recall_reaches_client_on_busy_connection(through: Mode) {
     let stream = tokio::net::TcpStream::from_std(socket.try_clone().unwrap()).unwrap();
     let options = SessionOptions { is_called: true, ..running.options("a", 0) };
     let session = Session::over(Connection::over(stream, credential(0)).unwrap(), &options).await.unwrap();
-    let mut holder = Holder::with_session(session, OnRecall::NoReply, None);
+    let mut holder = Holder::with_session(session, OnRecall::NoReply);
     holder.read_delegation("file").await;
     let other = running.client("b").await;
     // This runs on the server's thread, so a complete call is waiting whenever the server polls the connection.
@@ -123,7 +122,7 @@ async fn declined_delegation_reports_reason(through: Mode) {
     let lab = lab(through, Delegations::Read);
     lab.files().put("file", "");
     let running = lab.start().await;
-    let holder = Holder::connect(running.options("a", 0), OnRecall::Return, None).await;
+    let holder = Holder::connect(running.options("a", 0), OnRecall::Return).await;
     let none = OpenDelegation::NoneExtended;
     for (want, granted) in [
         (share::WANT_NO_DELEG, none(NoDelegation::NotWanted)),
@@ -171,7 +170,7 @@ async fn conflicting_mutation_waits_for_delegation_return(through: Mode) {
         // A recalled file has a cooldown before its next delegation, so each case uses its own file.
         let file = format!("file {number}");
         lab.files().put(&file, "content");
-        let mut holder = Holder::connect(running.options(&format!("holder {number}"), 0), OnRecall::Return, None).await;
+        let mut holder = Holder::connect(running.options(&format!("holder {number}"), 0), OnRecall::Return).await;
         let stateid = holder.read_delegation(&file).await;
         // The holder's own mutation causes no recall.
         done(&holder.session, at_then(&format!("data/{file}"), [setattr(Stateid::ANONYMOUS, &mode(0o644))])).await;
@@ -186,7 +185,7 @@ async fn conflicting_mutation_waits_for_delegation_return(through: Mode) {
         );
         let waits = Duration::from_millis(19)..Duration::from_secs(1);
         assert!(waits.contains(&took), "{what} took {took:?}");
-        assert_eq!(running.server.files.delegations(), (0, 0), "{what}");
+        assert_eq!(running.server.files.delegations(), 0, "{what}");
     }
 }
 
@@ -222,7 +221,7 @@ async fn directory_delegation_is_recalled_when_entry_changes(through: Mode) {
         done(&other, at_then("data", [make(directory.clone(), "dir")])).await;
         done(&other, at_then("data/dir", [create("o", "there", READ)])).await;
         done(&other, at_then("data", [create("o", "file", READ)])).await;
-        let mut holder = Holder::connect(running.options(&format!("holder {number}"), 0), OnRecall::Return, None).await;
+        let mut holder = Holder::connect(running.options(&format!("holder {number}"), 0), OnRecall::Return).await;
         let result = value!(done(&holder.session, at_then("data/dir", [request_dir()])).await, GetDirDelegation);
         assert!(matches!(result, GetDirDelegationOk::Granted(_)), "{result:?}");
         done(&holder.session, at_then("data/dir", [create("o", "mine", READ)])).await;
@@ -243,7 +242,7 @@ async fn recalled_file_is_not_delegated_during_cooldown(through: Mode) {
     let lab = lab(through, Delegations::Read);
     lab.files().put("file", "");
     let running = lab.start().await;
-    let holder = Holder::connect(running.options("a", 0), OnRecall::Return, None).await;
+    let holder = Holder::connect(running.options("a", 0), OnRecall::Return).await;
     holder.read_delegation("file").await;
     done(&running.client("b").await, at_then("data/file", [setattr(Stateid::ANONYMOUS, &mode(0o600))])).await;
     assert_eq!(holder.open_close("file", READ).await, OpenDelegation::None);
@@ -256,7 +255,7 @@ async fn local_opens_are_claimed_before_delegation_return(through: Mode) {
     lab.files().put("file", "content");
     lab.files().0.model.lock().keeps_removed = true;
     let running = lab.start().await;
-    let mut holder = Holder::connect(running.options("a", 0), OnRecall::AckOnly, None).await;
+    let mut holder = Holder::connect(running.options("a", 0), OnRecall::AckOnly).await;
     let stateid = holder.read_delegation("file").await;
     let other = running.client("b").await;
     let removing = tokio::spawn(async move { status(&other, at_then("data", [remove("file")])).await });
@@ -303,7 +302,7 @@ async fn unreturned_delegation_is_revoked(through: Mode) {
         lab.files().put("file", "");
         lab.files().put("unrelated", "");
         let running = lab.start().await;
-        let holder = Holder::connect(running.options("a", 0), on_recall, None).await;
+        let holder = Holder::connect(running.options("a", 0), on_recall).await;
         let stateid = holder.read_delegation("file").await;
         let other = Arc::new(running.client("b").await);
         let begun = Instant::now();
@@ -343,7 +342,7 @@ async fn recall_is_resent_on_new_back_channel(through: Mode) {
     let lab = lab(through, Delegations::Read).lease(Duration::from_secs(60));
     lab.files().put("file", "");
     let running = lab.start().await;
-    let mut holder = Holder::connect(running.options("a", 0), OnRecall::NoReply, None).await;
+    let mut holder = Holder::connect(running.options("a", 0), OnRecall::NoReply).await;
     let stateid = holder.read_delegation("file").await;
     let other = running.client("b").await;
     let changing = tokio::spawn(async move {
@@ -377,7 +376,7 @@ async fn mutation_waits_for_delegation_reclaim_during_grace(through: Mode) {
     let lab = lab(through, Delegations::Read).grace(Duration::from_secs(30));
     lab.files().put("file", "");
     let running = lab.start().await;
-    let holder = Holder::connect(running.options("a", 0), OnRecall::Return, None).await;
+    let holder = Holder::connect(running.options("a", 0), OnRecall::Return).await;
     holder.read_delegation("file").await;
     drop(holder);
     running.stop().await;
@@ -402,20 +401,16 @@ async fn mutation_waits_for_delegation_reclaim_during_grace(through: Mode) {
 /// NFSv3 has no OPEN, so each of its I/O calls is checked for conflicting delegations.
 #[apply(in_each_mode_in_virtual_time)]
 async fn nfs3_io_recalls_conflicting_delegations(through: Mode) {
-    let lab = lab(through, Delegations::On);
+    let lab = lab(through, Delegations::Read);
     lab.files().put("read", "content");
     let running = lab.start().await;
-    let mut holder = Holder::connect(running.options("a", 0), OnRecall::Return, None).await;
+    let mut holder = Holder::connect(running.options("a", 0), OnRecall::Return).await;
     holder.read_delegation("read").await;
-    done(&holder.session, at_then("data", [create("o", "written", BOTH)])).await;
     let other = nfs3_client::Client::connect(running.address, credential(0)).await;
     let root = other.mount("/data").await;
     let cut = nfs3::CreateHow::Unchecked(nfs3::Sattr { size: Some(0), ..nfs3::Sattr::default() });
     other.call::<nfs3::Create>(nfs3::CreateArgs { place: nfs3_client::dir_op(&root, "read"), how: cut }).await.unwrap();
     assert!(matches!(holder.take_callbacks()[..], [CallbackOp::Recall(_)]), "truncation recalls the read delegation");
-    let file = nfs3::FileHandle::new(handle(&holder.session, "written").await.into_bytes()).unwrap();
-    other.call::<nfs3::Read>(nfs3::ReadArgs { file, offset: 0, count: 100 }).await.unwrap();
-    assert!(matches!(holder.take_callbacks()[..], [CallbackOp::Recall(_)]), "READ recalls the write delegation");
 }
 
 /// A dead client is detected once, not once for each of its files.
@@ -443,7 +438,7 @@ async fn delegations_of_expired_client_cause_no_delay(through: Mode) {
     // An unanswered recall would end in a revocation, after a second for each file.
     assert_eq!(running.server.metrics.delegations.revoked.sum(), 0);
     assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
-    assert_eq!(running.server.files.delegations(), (0, 0));
+    assert_eq!(running.server.files.delegations(), 0);
 }
 
 /// Calls that wait for a recall must not use up a client's slots, or they would block its own DELEGRETURN and all other
@@ -454,7 +449,7 @@ async fn calls_waiting_for_recall_do_not_exhaust_slots(through: Mode) {
     lab.files().put("file", "");
     lab.files().put("unrelated", "");
     let running = lab.start().await;
-    let mut holder = Holder::connect(running.options("a", 0), OnRecall::AckOnly, None).await;
+    let mut holder = Holder::connect(running.options("a", 0), OnRecall::AckOnly).await;
     holder.read_delegation("file").await;
     let other = Arc::new(running.client("b").await);
     let waiting: Vec<_> = (0..other.fore.max_requests)
@@ -481,10 +476,10 @@ async fn delegation_unknown_to_client_is_dropped_without_revocation(through: Mod
         let lab = lab(through, Delegations::Read);
         lab.files().put("file", "");
         let running = lab.start().await;
-        let holder = Holder::connect(running.options("a", 0), on_recall, None).await;
+        let holder = Holder::connect(running.options("a", 0), on_recall).await;
         holder.read_delegation("file").await;
         done(&running.client("b").await, at_then("data/file", [setattr(Stateid::ANONYMOUS, &mode(0o600))])).await;
-        assert_eq!(running.server.files.delegations(), (0, 0));
+        assert_eq!(running.server.files.delegations(), 0);
         assert_eq!(flags(&holder.session).await, 0);
     }
 }
@@ -496,7 +491,7 @@ async fn writer_waits_briefly_for_an_adopted_delegation_that_its_client_denies()
         let lab = lab(Mode::Direct, Delegations::Read).lease(Duration::from_secs(60));
         lab.files().put("file", "");
         let running = lab.start().await;
-        let holder = Holder::connect(running.options("a", 0), OnRecall::BadStateid, None).await;
+        let holder = Holder::connect(running.options("a", 0), OnRecall::BadStateid).await;
         let claim = OpenClaim::DelegateCurrentFileHandle(holder.read_delegation("file").await);
         for info in running.server.files.delegated(0, 1).into_iter().filter(|_| is_adopted) {
             let mut files = running.server.files.of(info.node.key());
@@ -515,7 +510,7 @@ async fn writer_waits_briefly_for_an_adopted_delegation_that_its_client_denies()
 /// The registry's record of a delegation.
 fn record_of(info: &DelegationInfo) -> DelegationRecord {
     let DelegationInfo { client, user, stateid, node, change, .. } = info;
-    let (limits, capabilities) = (None::<(u64, bool)>, DelegationCapabilities::default());
+    let (limits, capabilities) = (None::<(u64, bool)>, [false; 2]);
     let payload = (stateid.other, stateid.seqid, node.fsid, node.file.handle(), user, change, limits, capabilities);
     DelegationRecord {
         file: FileKey { fsid: node.fsid, fileid: 0 },
@@ -537,7 +532,7 @@ async fn node_without_a_lease_leaves_revocation_to_the_file_owner() {
         lab.files().put("file", "");
         let running = lab.start().await;
         let (server, host) = (&running.server, ServerDelegationHost(Arc::downgrade(&running.server)));
-        let holder = Holder::connect(running.options("a", 0), on_recall, None).await;
+        let holder = Holder::connect(running.options("a", 0), on_recall).await;
         holder.read_delegation("file").await;
         let record = record_of(&server.files.delegated(0, 1)[0]);
         server.on_lease_renewed(Instant::now(), Duration::from_secs(2)).await;
@@ -579,10 +574,10 @@ async fn delegation_claim_by_owner_ignores_current_mode(through: Mode) {
 /// RFC 9754 §4: the server omits an open stateid that the client would only have to close.
 #[apply(in_each_mode_in_virtual_time)]
 async fn open_xor_delegation_omits_open_stateid(through: Mode) {
-    let lab = lab(through, Delegations::On);
+    let lab = lab(through, Delegations::Read);
     lab.files().put("file", "content");
     let running = lab.start().await;
-    let mut holder = Holder::connect(running.options("a", 0), OnRecall::Return, None).await;
+    let mut holder = Holder::connect(running.options("a", 0), OnRecall::Return).await;
     let in_place = READ | share::WANT_OPEN_XOR_DELEGATION;
     let open_it = |owner: &'static str, access| at_then("data", [open(owner, "file", access, 0)]);
     let opened = value!(done(&holder.session, open_it("o", in_place)).await, Open);
@@ -604,13 +599,12 @@ async fn open_xor_delegation_omits_open_stateid(through: Mode) {
     let mode = at_then("data/file", [setattr(Stateid::ANONYMOUS, &mode(0o600))]);
     done(&other, mode).await;
     assert!(matches!(holder.take_callbacks()[..], [CallbackOp::Recall(_)]), "the delegation is recalled as usual");
-    // Creating and writing a file needs one OPEN and no CLOSE.
     let both = BOTH | share::WANT_OPEN_XOR_DELEGATION;
     let made = value!(done(&holder.session, at_then("data", [create("o", "new", both)])).await, Open);
-    let OpenDelegation::Write(granted) = &made.delegation else { panic!("{made:?}") };
-    assert_eq!(made.stateid, Stateid::ANONYMOUS);
-    done(&holder.session, at_then("data/new", [write(granted.stateid, 0, "text"), return_op(granted.stateid)])).await;
-    assert_eq!(lab.files().get("new"), "text");
+    assert!(
+        made.delegation.stateid().is_none() && made.stateid != Stateid::ANONYMOUS,
+        "a writer gets an open: {made:?}"
+    );
 }
 
 /// Otherwise a client at its delegation limit would get no new ones, however long its old ones have been unused.
@@ -619,15 +613,15 @@ async fn oldest_delegations_are_recalled_at_client_limit(through: Mode) {
     let lab = lab(through, Delegations::Read);
     lab.files().put("file", "content");
     let running = lab.start().await;
-    let holder = Holder::connect(running.options("a", 0), OnRecall::Return, None).await;
+    let holder = Holder::connect(running.options("a", 0), OnRecall::Return).await;
     let mut granted = vec![holder.read_delegation("file").await];
     let (files, now) = (&running.server.files, Now(1_000));
     let DelegationInfo { client, user, node, .. } = files.delegated(0, 1).pop().unwrap();
     let full = (0_u32..)
         .map(|fsid| ExportObject { fsid, ..node.clone() }.key())
         .find(|key| {
-            let (user, node, kind) = (user.clone(), node.clone(), DelegationKind::Read);
-            let applicant = DelegationRequest { client, user, node, kind, ahead: 0, keeps_times: false, change: 0 };
+            let (user, node) = (user.clone(), node.clone());
+            let applicant = DelegationRequest { client, user, node, change: 0 };
             let stateid = files.of(*key).delegate(*key, applicant, now);
             granted.extend(stateid.as_ref().ok().copied());
             matches!(stateid, Err(NoDelegation::Resource(_)))

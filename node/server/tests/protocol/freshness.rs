@@ -163,7 +163,7 @@ async fn open_of_a_partly_cached_file_does_not_wait_and_reads_one_version_or_fai
 async fn read_mostly_grants_no_delegation_that_would_defeat_the_one_second_rule() {
     for (read_only, name, is_granted) in [(RO, "file", true), (RO, "large", false), (RW, "file", false)] {
         let (_lab, running) = start(READ_MOSTLY, read_only).await;
-        let holder = Holder::connect(running.options("a", 0), OnRecall::Return, None).await;
+        let holder = Holder::connect(running.options("a", 0), OnRecall::Return).await;
         for offset in [0, 1 << 20, 2 << 20] {
             done(&holder.session, at_then(&format!("data/{name}"), [read(Stateid::ANONYMOUS, offset, 1 << 19)])).await;
         }

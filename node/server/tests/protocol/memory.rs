@@ -210,7 +210,7 @@ async fn delegation_is_not_revoked_while_its_return_waits_for_memory() {
     done(&other, at_then("data/file", [close(created.stateid)])).await;
     sleep(Duration::from_secs(3)).await;
     let sessions = writers(&running, "slow", CALLS_MAX + 10).await;
-    let holder = Holder::connect(running.options("holder", 0), OnRecall::Return, None).await;
+    let holder = Holder::connect(running.options("holder", 0), OnRecall::Return).await;
     let delegation = holder.read_delegation("file").await;
     done(&holder.session, at_then("slow", [create("o", "own", BOTH)])).await;
 

@@ -411,8 +411,7 @@ async fn locks_exclude_the_delegations_whose_holders_would_lock_locally(through:
     let lab = super::delegations::lab(through, Delegations::Read);
     lab.files().put("file", "content");
     let node = Node::start(&lab).await;
-    let (host, mut four) =
-        (node.host().await, Holder::connect(node.running.options("a", 0), OnRecall::Return, None).await);
+    let (host, mut four) = (node.host().await, Holder::connect(node.running.options("a", 0), OnRecall::Return).await);
     four.read_delegation("file").await;
     assert_eq!(host.lock(0..10, false).await, Granted);
     assert_eq!(four.take_callbacks(), [], "readers do not disturb each other");

@@ -37,7 +37,6 @@ mod handle_cache;
 mod identity;
 mod lookup;
 mod mounts;
-mod quota;
 mod readdir_cache;
 mod set_attributes;
 mod sys;

@@ -138,10 +138,6 @@ impl Volume for LocalVolume {
         self.0.attributes(downcast(&**object)?)
     }
 
-    async fn quota_available(&self, _user: &Credentials, file: &Arc<dyn Object>) -> Result<Option<u64>> {
-        self.0.quota_available(downcast(&**file)?)
-    }
-
     async fn space(&self, _user: &Credentials, object: &Arc<dyn Object>) -> Result<SpaceAttributes> {
         self.0.space(downcast(&**object)?)
     }

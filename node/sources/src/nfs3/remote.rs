@@ -18,9 +18,6 @@ remote_source!(Nfs3Source {
         self.engine.with_deadline(self.engine.limits()).await.map(|_| None)
     }
 
-    async fn quota_available(&self, _by: &RequestContext, _file: &ObjectId) -> Result<Option<u64>, SourceError> {
-        Ok(None)
-    }
 
     async fn open_to_write(&self, by: &RequestContext, file: &ObjectId) -> Result<(), SourceError> {
         self.check_write_access(by, file).await

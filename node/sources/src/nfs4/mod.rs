@@ -25,7 +25,6 @@ mod names;
 mod open_table;
 mod opens;
 mod probe;
-mod quota;
 mod readdir;
 mod relink;
 mod remote;
@@ -136,7 +135,6 @@ enum Optional {
     Clone,
     Copy,
     Xattr,
-    Quota,
 }
 
 impl Unsupported {

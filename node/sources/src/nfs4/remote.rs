@@ -83,9 +83,6 @@ remote_source!(Nfs4Source {
         self.engine.with_deadline(opening).await.map(drop)
     }
 
-    async fn quota_available(&self, by: &RequestContext, file: &ObjectId) -> Result<Option<u64>, SourceError> {
-        self.engine.with_deadline(self.quota_of(by, file)).await
-    }
 
     async fn seek(
         &self,

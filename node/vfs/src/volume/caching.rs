@@ -46,7 +46,7 @@ pub trait CachingVolume: Send + Sync {
     -> Option<Arc<dyn Confirmation>>;
 
     /// Whether the policy lets this user's client use an object without calls.
-    fn may_delegate(&self, user: &Credentials, object: &dyn Object, is_write: bool) -> bool;
+    fn may_delegate(&self, user: &Credentials, object: &dyn Object) -> bool;
 
     /// As [`Volume::read_directory`] with objects.
     async fn list_statelessly(

@@ -1,4 +1,4 @@
-//! Simulated delegation holders, as their nodes see them: the values that each has cached, and its unflushed writes.
+//! Simulated delegation holders, as their nodes see them, with the values that each has cached.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -6,16 +6,13 @@ use std::{
         Arc, Mutex, MutexGuard, RwLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use async_trait::async_trait;
 use forebay_cache::{CachedFile, CachedSource};
 use forebay_coherence::coherence::Coherence;
-use forebay_fixtures::{
-    linearizability::{At, Op},
-    superuser,
-};
+use forebay_fixtures::{linearizability::Op, superuser};
 use forebay_meta::state::NodeId;
 use forebay_proto::cluster::FileKey;
 use forebay_vfs::{
@@ -28,30 +25,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::shared::cluster::Member;
 
-/// Longer than a client takes to return a delegation.
-const RETURN_TIMEOUT: Duration = Duration::from_millis(600);
-
 /// A delegation that a client holds.
 #[derive(Default)]
 pub struct Delegation {
     pub number: u64,
     /// The cached value; `None` until the client has read the file.
     pub value: Option<u64>,
-    pub is_write: bool,
-    /// Local operations since the last flush. They enter the history when they are flushed.
-    pub unflushed: Vec<Op>,
-    is_recalled: bool,
-    is_flushing: bool,
-}
-
-impl Delegation {
-    pub fn new(number: u64, is_write: bool) -> Self {
-        Self { number, is_write, ..Self::default() }
-    }
-
-    pub fn is_writable(&self) -> bool {
-        self.is_write && !self.is_recalled
-    }
 }
 
 #[derive(Default)]
@@ -120,8 +99,9 @@ impl Frontend {
 pub struct Clients {
     clients: Vec<Mutex<ClientState>>,
     /// An injected fault that the checker must detect: a client returns a delegation but continues to use its cached
-    /// value, or does not flush its writes.
-    pub skips_flush: AtomicBool,
+
+    /// value.
+    pub ignores_recalls: AtomicBool,
     pub frontends: RwLock<BTreeMap<NodeId, Frontend>>,
     pub numbers: RwLock<HashMap<FileKey, u64>>,
     /// Mutations in flight by clients that hold no delegation for the file, by node and file.
@@ -129,13 +109,12 @@ pub struct Clients {
     pub histories: Mutex<Vec<Vec<Op>>>,
     /// Counts of operations that clients served locally under a delegation.
     pub local_reads: AtomicU64,
-    pub local_writes: AtomicU64,
 }
 
 impl Clients {
-    pub fn new(clients: u64, skips_flush: bool) -> Arc<Self> {
+    pub fn new(clients: u64, ignores_recalls: bool) -> Arc<Self> {
         let clients = (0..clients).map(|_| Mutex::default()).collect();
-        Arc::new(Self { clients, skips_flush: AtomicBool::new(skips_flush), ..Self::default() })
+        Arc::new(Self { clients, ignores_recalls: AtomicBool::new(ignores_recalls), ..Self::default() })
     }
 
     pub fn client(&self, client: u64) -> MutexGuard<'_, ClientState> {
@@ -150,89 +129,37 @@ impl Clients {
         self.histories.lock().unwrap()[file as usize].extend(ops);
     }
 
-    /// Adds a client's local operations on a file to the history. Without `is_flushed`, its writes may never have
-    /// happened.
-    pub fn finish_delegation(&self, file: FileKey, held: &mut Delegation, is_flushed: bool) {
-        let number = self.numbers.read().unwrap()[&file];
-        let ops = std::mem::take(&mut held.unflushed).into_iter();
-        let ops = ops.filter(|op| is_flushed || op.is_write);
-        self.record(number, ops.map(|op| Op { end: if is_flushed { op.end } else { At::MAX }, ..op }));
-    }
-
-    /// Makes a client of this node flush its writes and return a delegation. This completes even if the caller is
-    /// cancelled.
-    async fn recall_from(self: &Arc<Self>, home: NodeId, client: u64, file: FileKey) -> RecallStatus {
-        let this = self.clone();
-        let returning = tokio::spawn(async move { this.flush_and_return(home, client, file).await });
-        returning.await.unwrap_or(RecallStatus::Asked)
-    }
-
-    async fn flush_and_return(&self, home: NodeId, client: u64, file: FileKey) -> RecallStatus {
+    /// Makes a client of this node return a delegation.
+    fn recall_from(&self, home: NodeId, client: u64, file: FileKey) -> RecallStatus {
         let Some(frontend) = self.frontend(home) else { return RecallStatus::NotHere };
-        let value = {
-            let mut client = self.client(client);
-            if client.home != Some(home) || client.process != frontend.process {
-                return RecallStatus::NotHere;
-            }
-            if client.is_adopting {
-                return RecallStatus::Asked;
-            }
-            if let Some(is_recalled) = client.pending.get_mut(&file) {
-                *is_recalled = true;
-            }
-            let skips_flush = self.skips_flush.load(Ordering::Relaxed);
-            match client.held.get_mut(&file) {
-                Some(_) if skips_flush => return RecallStatus::Returned,
-                Some(held) if held.is_flushing => return RecallStatus::Asked,
-                Some(held) => {
-                    held.is_recalled = true;
-                    match held.unflushed.iter().rfind(|op| op.is_write) {
-                        Some(op) => {
-                            held.is_flushing = true;
-                            op.value
-                        }
-                        None => {
-                            client.held.remove(&file);
-                            return RecallStatus::Returned;
-                        }
-                    }
-                }
-                None => return RecallStatus::Returned,
-            }
-        };
-        let number = self.numbers.read().unwrap()[&file];
-        let is_flushed = frontend.write(number, value).await.is_ok();
         let mut client = self.client(client);
-        let Some(held) = client.held.get_mut(&file) else { return RecallStatus::Returned };
-        held.is_flushing = false;
-        if !is_flushed {
+        if client.home != Some(home) || client.process != frontend.process {
+            return RecallStatus::NotHere;
+        }
+        if client.is_adopting {
             return RecallStatus::Asked;
         }
-        self.finish_delegation(file, held, true);
-        client.held.remove(&file);
+        if let Some(is_recalled) = client.pending.get_mut(&file) {
+            *is_recalled = true;
+        }
+        if !self.ignores_recalls.load(Ordering::Relaxed) {
+            client.held.remove(&file);
+        }
         RecallStatus::Returned
     }
 
-    /// Recalls conflicting delegations from a node's other clients, as a server does before it mutates or serves a
-    /// file.
-    pub async fn recall_conflicting(
-        self: &Arc<Self>,
-        node: NodeId,
-        frontend: &Frontend,
-        file: FileKey,
-        by: Option<u64>,
-        is_change: bool,
-    ) {
+    /// Recalls delegations from a node's clients, as a server does before it mutates a file.
+    pub async fn recall_conflicting(self: &Arc<Self>, node: NodeId, frontend: &Frontend, file: FileKey) {
         let conflicts = |client: &u64| {
             let state = self.client(*client);
-            let held = state.held.get(&file).is_some_and(|held| held.is_write || is_change);
+            let held = state.held.contains_key(&file);
             let is_local = state.home == Some(node) && state.process == frontend.process;
-            Some(*client) != by && is_local && (held || state.pending.contains_key(&file))
+            is_local && (held || state.pending.contains_key(&file))
         };
         for client in 0..self.clients.len() as u64 {
             while conflicts(&client) && !frontend.killed.is_cancelled() {
                 let number = self.client(client).held.get(&file).map(|held| held.number);
-                if self.recall_from(node, client, file).await == RecallStatus::Returned {
+                if self.recall_from(node, client, file) == RecallStatus::Returned {
                     if let Some(number) = number {
                         frontend.coherence.returned(DelegationReturn { file, client, number, is_revoked: false });
                     }
@@ -266,14 +193,7 @@ pub struct NodeClients(pub NodeId, pub Arc<Clients>);
 #[async_trait]
 impl DelegationHost for NodeClients {
     async fn take_back(&self, record: &DelegationRecord) -> RecallStatus {
-        let until = Instant::now() + RETURN_TIMEOUT;
-        loop {
-            let taken = self.1.recall_from(self.0, record.client, record.file).await;
-            if taken != RecallStatus::Asked || Instant::now() >= until {
-                return taken;
-            }
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        self.1.recall_from(self.0, record.client, record.file)
     }
 
     fn sees_to(&self, record: &DelegationRecord) -> RecallStatus {
@@ -284,8 +204,7 @@ impl DelegationHost for NodeClients {
         if let Some(is_recalled) = client.pending.get_mut(&record.file) {
             *is_recalled = true;
         }
-        // A write delegation is not removed here: other requests at this node recall it first.
-        if !record.is_to_write && !self.1.skips_flush.load(Ordering::Relaxed) {
+        if !self.1.ignores_recalls.load(Ordering::Relaxed) {
             client.held.remove(&record.file);
         }
         RecallStatus::Returned

@@ -15,7 +15,6 @@ use std::{
 use bytes::Bytes;
 use fastrand::Rng;
 use forebay_cache::Consistency;
-use forebay_cluster::control::Topic;
 use forebay_fixtures::{
     apply,
     linearizability::{At, Op, violation},
@@ -37,13 +36,10 @@ use crate::shared::{
 const NODES: u64 = 4;
 /// Enough files that most are still delegated when they are mutated. The cooldown after a recall outlasts the run.
 const FILES: u64 = 300;
-/// One file in `WRITE_ONE_IN` gets write delegations, mostly to the same client.
-const WRITE_ONE_IN: u64 = 3;
 const HOLDERS: u64 = 12;
 const WRITERS: u64 = 3;
-/// A valid run has more local operations than this, and more local writes.
+/// A valid run has more local operations than this.
 const LOCAL_OPERATIONS: u64 = 5_000;
-const LOCAL_WRITES: u64 = 500;
 
 struct World {
     clients: Arc<Clients>,
@@ -72,10 +68,7 @@ impl World {
         let (file, begin) = (random.u64(..FILES), self.now());
         let (value, key) = (self.new_value(), frontend.files[file as usize].cluster_key());
         let _changes = self.clients.begin_mutation(node, key);
-        self.clients.recall_conflicting(node, &frontend, key, None, true).await;
-        if !frontend.coherence.sent(&[key], None).await {
-            return;
-        }
+        self.clients.recall_conflicting(node, &frontend, key).await;
         let done = frontend.write(file, value).await;
         self.record(file, (begin, if done.is_ok() { self.now() } else { At::MAX }), value, true, node.0);
         tokio::time::sleep(Duration::from_millis(random.u64(..250))).await;
@@ -83,10 +76,7 @@ impl World {
 
     /// Reads a file as a client that first tries to obtain a delegation.
     async fn read(&self, client: u64, random: &mut Rng) {
-        let mut file = random.u64(..FILES);
-        if file.is_multiple_of(WRITE_ONE_IN) && random.u64(..20) > 0 {
-            file = WRITE_ONE_IN * (client + HOLDERS * random.u64(..FILES / WRITE_ONE_IN / HOLDERS));
-        }
+        let file = random.u64(..FILES);
         let home = self.clients.client(client).home;
         let frontend = home.and_then(|home| Some((home, self.clients.frontend(home)?)));
         // A restarted node counts as a different home node.
@@ -95,18 +85,11 @@ impl World {
             return self.fail_over(client, random).await;
         };
         let key = frontend.files[file as usize].cluster_key();
-        if self.serve_locally(client, file, key, random) {
+        if self.serve_locally(client, file, key) {
             return;
         }
-        let is_write = file.is_multiple_of(WRITE_ONE_IN);
-        if !is_write || random.u64(..8) == 0 {
-            self.request_delegation(client, (node, &frontend), key, is_write).await;
-        }
+        self.request_delegation(client, (node, &frontend), key).await;
         let begin = self.now();
-        self.clients.recall_conflicting(node, &frontend, key, Some(client), false).await;
-        if !frontend.coherence.sent(&[key], Some(client)).await {
-            return;
-        }
         let Some(value) = frontend.read(file).await else { return };
         self.record(file, (begin, self.now()), value, false, node.0);
         if let Some(held) = self.clients.client(client).held.get_mut(&key) {
@@ -115,25 +98,19 @@ impl World {
         tokio::time::sleep(Duration::from_millis(random.u64(..5))).await;
     }
 
-    async fn request_delegation(
-        &self,
-        client: u64,
-        (node, frontend): (NodeId, &Frontend),
-        key: FileKey,
-        is_write: bool,
-    ) {
+    async fn request_delegation(&self, client: u64, (node, frontend): (NodeId, &Frontend), key: FileKey) {
         self.clients.client(client).pending.insert(key, false);
         if self.clients.mutations.lock().unwrap().contains(&(node, key)) {
             self.clients.client(client).pending.remove(&key);
             return;
         }
-        let grant = frontend.coherence.keep(key, client, Bytes::new(), is_write).await;
+        let grant = frontend.coherence.keep(key, client, Bytes::new()).await;
         let number = grant.map(|grant| grant.number);
         let is_granted = {
             let mut client = self.clients.client(client);
             let is_recalled = client.pending.remove(&key) != Some(false);
             if let Some(number) = number.filter(|_| !is_recalled) {
-                client.held.insert(key, Delegation::new(number, is_write));
+                client.held.insert(key, Delegation { number, value: None });
             }
             number.is_some() && !is_recalled
         };
@@ -142,22 +119,13 @@ impl World {
         }
     }
 
-    /// Returns whether the client can serve the file locally under a delegation. If so, it may also write it.
-    fn serve_locally(&self, client: u64, file: u64, key: FileKey, random: &mut Rng) -> bool {
+    /// Returns whether the client can serve the file locally under a delegation.
+    fn serve_locally(&self, client: u64, file: u64, key: FileKey) -> bool {
         let (number, mut client) = (client, self.clients.client(client));
         let Some(held) = client.held.get_mut(&key) else { return false };
         let Some(value) = held.value else { return false };
         let now = self.now();
-        if held.is_writable() && random.u64(..3) == 0 {
-            let value = self.new_value();
-            held.value = Some(value);
-            held.unflushed.push(op((now, now + 1), value, true, 100 + number));
-            self.clients.local_writes.fetch_add(1, Ordering::Relaxed);
-        } else if held.unflushed.is_empty() {
-            self.record(file, (now, now + 1), value, false, 100 + number);
-        } else {
-            held.unflushed.push(op((now, now + 1), value, false, 100 + number));
-        }
+        self.record(file, (now, now + 1), value, false, 100 + number);
         self.clients.local_reads.fetch_add(1, Ordering::Relaxed);
         true
     }
@@ -173,7 +141,7 @@ impl World {
         };
         while Instant::now() < until {
             let (file, key) = files[random.u64(..FILES) as usize];
-            self.serve_locally(client, file, key, random);
+            self.serve_locally(client, file, key);
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         let next = NodeId(1 + random.u64(..NODES));
@@ -189,15 +157,11 @@ impl World {
             claimed.kept.iter().map(|record| (record.file, record)).collect();
         let ClientState { held, .. } = &mut *client;
         held.retain(|file, held| {
-            let is_valid = match listed.get(file) {
+            match listed.get(file) {
                 Some(record) => !record.is_revoked && record.number == held.number,
                 // The client follows its node's assumption about delegations that are not listed.
                 None => claimed.is_whole,
-            };
-            if !is_valid {
-                self.clients.finish_delegation(*file, held, false);
             }
-            is_valid
         });
     }
 }
@@ -251,20 +215,19 @@ struct Outcome {
     fault: Option<String>,
     writes: usize,
     local_reads: u64,
-    local_writes: u64,
 }
 
-async fn start(nodes: u64, skips_flush: bool) -> (Arc<Clients>, Cluster) {
-    let clients = Clients::new(HOLDERS, skips_flush);
+async fn start(nodes: u64, ignores_recalls: bool) -> (Arc<Clients>, Cluster) {
+    let clients = Clients::new(HOLDERS, ignores_recalls);
     let all = clients.clone();
     let of_node = Arc::new(move |node| Arc::new(NodeClients(node, all.clone())) as Arc<dyn DelegationHost>);
     (clients, Cluster::start_with(nodes, options(Consistency::Scratch), of_node).await)
 }
 
-async fn run(seed: u64, length: Duration, skips_flush: bool) -> Outcome {
+async fn run(seed: u64, length: Duration, ignores_recalls: bool) -> Outcome {
     println!("seed {seed}");
     let mut random = Rng::with_seed(seed);
-    let (clients, mut cluster) = start(NODES, skips_flush).await;
+    let (clients, mut cluster) = start(NODES, ignores_recalls).await;
     cluster.net.delay_us.store(2_000, Ordering::Relaxed);
     let mut first = Vec::new();
     for number in 0..FILES {
@@ -296,12 +259,9 @@ async fn run(seed: u64, length: Duration, skips_flush: bool) -> Outcome {
             }
         });
     }
-    let has_too_few = || {
-        world.clients.local_reads.load(Ordering::Relaxed) <= LOCAL_OPERATIONS
-            || world.clients.local_writes.load(Ordering::Relaxed) <= LOCAL_WRITES
-    };
-    while world.began.elapsed() < length || (!skips_flush && has_too_few() && world.began.elapsed() < 12 * length) {
-        if !skips_flush {
+    let has_too_few = || world.clients.local_reads.load(Ordering::Relaxed) <= LOCAL_OPERATIONS;
+    while world.began.elapsed() < length || (!ignores_recalls && has_too_few() && world.began.elapsed() < 12 * length) {
+        if !ignores_recalls {
             inject_fault(&world, &mut cluster, &mut random).await;
         }
         tokio::time::sleep(Duration::from_millis(200 + random.u64(..800))).await;
@@ -311,12 +271,6 @@ async fn run(seed: u64, length: Duration, skips_flush: bool) -> Outcome {
         done.unwrap();
     }
     let clients = &world.clients;
-    for client in 0..HOLDERS {
-        // Unflushed writes count as done, unless the client is in a failover and may have lost the delegation.
-        let mut client = clients.client(client);
-        let has_home = client.home.is_some();
-        client.held.iter_mut().for_each(|(file, held)| clients.finish_delegation(*file, held, has_home));
-    }
     let histories = clients.histories.lock().unwrap();
     let fault = histories.iter().enumerate().find_map(|(file, history)| {
         let fault = violation(history)?;
@@ -332,9 +286,8 @@ async fn run(seed: u64, length: Duration, skips_flush: bool) -> Outcome {
         Some(format!("{file}: {fault}"))
     });
     let writes = histories.iter().flatten().filter(|op| op.is_write && op.end < At::MAX).count();
-    let [local_reads, local_writes] =
-        [&clients.local_reads, &clients.local_writes].map(|count| count.load(Ordering::Relaxed));
-    Outcome { fault, writes, local_reads, local_writes }
+    let local_reads = clients.local_reads.load(Ordering::Relaxed);
+    Outcome { fault, writes, local_reads }
 }
 
 #[apply(in_virtual_time)]
@@ -351,13 +304,10 @@ async fn histories_with_delegations_on_threads_are_linearizable() {
 async fn check(seed: u64) {
     let seconds = environment("FOREBAY_SHARED_SECONDS").unwrap_or(20);
     let outcome = run(seed, Duration::from_secs(seconds), false).await;
-    let Outcome { fault, writes, local_reads, local_writes } = outcome;
-    println!("{local_reads} things done without asking, {local_writes} of them writes; {writes} writes in all");
+    let Outcome { fault, writes, local_reads } = outcome;
+    println!("{local_reads} local reads, {writes} writes");
     assert_eq!(fault, None, "seed {seed}");
-    assert!(
-        local_reads > LOCAL_OPERATIONS && local_writes > LOCAL_WRITES && writes > local_writes as usize,
-        "too few local operations"
-    );
+    assert!(local_reads > LOCAL_OPERATIONS && writes > 0, "too few local operations");
 }
 
 #[apply(in_virtual_time)]
@@ -381,7 +331,7 @@ async fn delegation_registration_reports_recent_mutation() {
     (0..FILES).for_each(|file| cluster.files.put(&format!("file{file}"), b"x"));
     let other = Frontend::new(cluster.node(2), FILES).await;
     let delegate = async |file: u64| loop {
-        match home.keep(other.files[file as usize].cluster_key(), 0, Bytes::new(), false).await {
+        match home.keep(other.files[file as usize].cluster_key(), 0, Bytes::new()).await {
             Some(grant) => break grant.unchanged_since,
             None => tokio::time::sleep(Duration::from_millis(20)).await,
         }
@@ -410,7 +360,7 @@ async fn returned_delegation_does_not_come_back_in_a_later_migration() {
     let (_clients, cluster) = start(6, false).await;
     let node = |id| &cluster.node(id).coherence;
     for fileid in 0..20 {
-        while node(1).keep(FileKey { fsid: 1, fileid }, 0, Bytes::new(), false).await.is_none() {
+        while node(1).keep(FileKey { fsid: 1, fileid }, 0, Bytes::new()).await.is_none() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -427,87 +377,33 @@ async fn returned_delegation_does_not_come_back_in_a_later_migration() {
     assert_eq!(files(&node(4).claim(0).await.kept), files(&kept[15..]));
 }
 
-/// Cuts node 3 from the metadata store, and has node 1 grant the cluster's first write delegations meanwhile.
+/// Cuts node 3 from the metadata store, and has node 1 grant delegations meanwhile.
 async fn delegate_while_a_node_is_lost() -> (Cluster, Vec<FileKey>) {
     let cluster = Cluster::start(3, options(Consistency::Scratch)).await;
-    let (home, lost) = (&cluster.node(1).coherence, &cluster.node(3).coherence);
-    while lost.are_written() {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let home = &cluster.node(1).coherence;
     cluster.net.cut(NodeId(3), META_NODE);
     while home.ring().unwrap().contains(NodeId(3)) {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let files: Vec<_> = (0..12).map(|fileid| FileKey { fsid: 1, fileid }).collect();
     for file in &files {
-        while home.keep(*file, 0, Bytes::new(), true).await.is_none() {
+        while home.keep(*file, 0, Bytes::new()).await.is_none() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
     (cluster, files)
 }
 
-/// The holder of a write delegation locks locally, so a lock at another node would be a second one.
+/// The holder of a delegation takes shared locks locally, which an exclusive one at another node would not see.
 #[apply(in_virtual_time)]
 async fn lost_node_does_not_clear_a_file_for_a_lock_by_its_outdated_records() {
     let (cluster, files) = delegate_while_a_node_is_lost().await;
-    let (home, lost) = (&cluster.node(1).coherence, &cluster.node(3).coherence);
+    let lost = &cluster.node(3).coherence;
     let own: Vec<_> = files.into_iter().filter(|file| lost.ring().unwrap().file_owner(*file) == NodeId(3)).collect();
-    assert!(home.is_written(own[0], None));
     assert!(!lost.clear(own[0]).await);
     cluster.net.heal();
     cluster.wait_converged().await;
     assert!(lost.clear(own[0]).await);
-}
-
-#[apply(in_virtual_time)]
-async fn returning_node_learns_that_write_delegations_are_in_use() {
-    let (cluster, _) = delegate_while_a_node_is_lost().await;
-    cluster.net.heal();
-    cluster.wait_converged().await;
-    assert!(cluster.node(3).coherence.are_written());
-}
-
-/// A node is rolled back to a release that would mutate files without recalling delegations.
-#[apply(in_virtual_time)]
-async fn no_delegations_are_granted_while_old_release_is_in_ring() {
-    const LEGACY_NODE: NodeId = NodeId(3);
-    // Enough nodes that the old one is not a registry replica of every file.
-    let (clients, cluster) = start(5, false).await;
-    let home = &cluster.node(1).coherence;
-    let client = || clients.client(0);
-    let frontend = Frontend::new(cluster.node(1), 0).await;
-    (client().home, client().process) = (Some(NodeId(1)), frontend.process);
-    clients.frontends.write().unwrap().insert(NodeId(1), frontend);
-    let files = (0..60).map(|fileid| FileKey { fsid: 1, fileid });
-    cluster.leave(LEGACY_NODE);
-    while home.ring().unwrap().contains(LEGACY_NODE) {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    for file in files.clone() {
-        let number = loop {
-            match home.keep(file, 0, Bytes::new(), false).await {
-                Some(grant) => break grant.number,
-                None => tokio::time::sleep(Duration::from_millis(20)).await,
-            }
-        };
-        client().held.insert(file, Delegation::new(number, false));
-    }
-    cluster.net.remove_handler(LEGACY_NODE, Topic::Kept);
-    cluster.serve(LEGACY_NODE);
-    cluster.wait_converged().await;
-    let ring = home.ring().unwrap();
-    let is_owned = |file: &FileKey| ring.file_owner(*file) == LEGACY_NODE;
-    assert!(files.clone().filter(is_owned).count() > 5);
-    assert_eq!(
-        client().held.keys().filter(|file| is_owned(file)).count(),
-        0,
-        "delegations are recalled before the old node owns their files"
-    );
-    assert!(!client().held.is_empty(), "other delegations are unaffected");
-    for file in files {
-        assert_eq!(home.keep(file, 0, Bytes::new(), false).await, None);
-    }
 }
 
 /// Mutations wait for all clients without a home node while records may be missing, and a growing fleet has many.

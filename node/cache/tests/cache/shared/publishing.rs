@@ -314,7 +314,7 @@ async fn file_with_several_links_gets_no_read_delegation() {
     for (name, is_allowed) in [("single", true), ("linked", false)] {
         let file = walk(cluster.node(1), name).await.unwrap();
         cat(cluster.node(1), &file).await.unwrap();
-        assert_eq!(volume(cluster.node(1)).allows_delegation(&*file, false), is_allowed, "{name}");
+        assert_eq!(volume(cluster.node(1)).allows_delegation(&*file), is_allowed, "{name}");
     }
 }
 

@@ -11,7 +11,6 @@ mod lookups;
 mod many_clients;
 mod outside_writers;
 mod prefetch;
-mod quotas;
 mod races;
 mod reconfiguration;
 mod round_trips;

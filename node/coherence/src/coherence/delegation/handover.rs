@@ -73,7 +73,6 @@ impl Coherence {
             let restarted =
                 boot_epochs.into_iter().filter(|(node, boot)| last_boot.insert(*node, *boot) != Some(*boot));
             let restarted = restarted.map(|(node, _)| node).collect();
-            tokio::spawn(self.clone().refresh_write_hint());
             is_complete = self.hand_over(previous.as_deref(), &current, (&restarted, failed), is_complete).await;
             self.inner.write().owner.end_handover();
             self.tick();
@@ -124,7 +123,7 @@ impl Coherence {
             let mut ring_epoch = self.ring_epoch.subscribe();
             let is_acked = tokio::select! {
                 biased;
-                response = self.send_with_retry(node, &message) => response == Ok(Response::Done),
+                response = self.send_with_retry(node, &message) => response == Some(Response::Done),
                 _ = ring_epoch.wait_for(|current| *current != epoch) => return false,
             };
             if is_acked {

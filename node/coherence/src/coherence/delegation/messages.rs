@@ -24,7 +24,7 @@ pub(super) enum Message {
     Register {
         epoch: u64,
         record: DelegationRecord,
-        /// The sender has dropped the file's grants from requests with a lower number than this.
+        /// Only release 0.3.0 uses this.
         dropped_before: u64,
     },
     /// Hands over records for which the receiver is a replica in the ring of `epoch`.
@@ -52,7 +52,7 @@ pub(super) enum Message {
         epoch: u64,
         file: FileKey,
     },
-    /// Announces that the sender grants write delegations from now on.
+    /// This and the following come only from release 0.3.0. Announces that the sender grants write delegations from now on.
     WriteDelegationsInUse,
     /// Flushes the write delegations of these files, except those of client `requester`, that the receiver has recorded
     /// under the ring of `epoch` or an earlier one.
@@ -81,7 +81,7 @@ pub(super) enum Response {
         records: Vec<DelegationRecord>,
         /// The responder has lost no records.
         is_complete: bool,
-        /// Write delegations are or were in use.
+        /// The responder runs release 0.3.0, and write delegations are or were in use.
         write_hint: bool,
         /// The highest delegation number that the responder has seen. A return by the client may still be in flight.
         number: u64,

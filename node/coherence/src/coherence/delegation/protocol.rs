@@ -1,8 +1,7 @@
 //! The protocol of the delegation registry: registration, delegation recall, and the handling of peer messages.
 //!
 //! A delegation is recorded at the file's registry replicas before the client gets it, and a mutation waits for its
-//! return. [`super::table`] stores the records, and a [`DelegationHost`] sends the callbacks to clients. No
-//! delegation is granted while a node runs a release without the registry.
+//! return. [`super::table`] stores the records, and a [`DelegationHost`] sends the callbacks to clients.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,14 +36,6 @@ use crate::{
 pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a lock request waits for the recall of a file's delegations.
 const RECALL_ALL_TIMEOUT: Duration = Duration::from_secs(4);
-
-/// Why a node does not respond.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum NoResponse {
-    /// It responds on other topics, so its release has no delegation registry.
-    Legacy,
-    Unreachable,
-}
 
 /// The records that one node has returned for a request.
 pub(super) struct FetchedRecords {
@@ -159,8 +150,7 @@ impl Coherence {
 
     fn remove_record(&self, record: &DelegationRecord) {
         let DelegationRecord { file, client, number, .. } = *record;
-        let now = self.now();
-        self.registry.table.lock().apply_return(DelegationReturn { file, client, number, is_revoked: false }, now);
+        self.registry.table.lock().apply_return(DelegationReturn { file, client, number, is_revoked: false });
     }
 
     /// Whether the wait for a recalled delegation is over: its home node reports it returned, or the client has been
@@ -188,20 +178,17 @@ impl Coherence {
 
     /// Registers a delegation at this replica. Returns for how many milliseconds the file has been unchanged, or `None`
     /// if the delegation is refused.
-    fn register_local(&self, epoch: u64, record: DelegationRecord, dropped_before: u64) -> Option<u64> {
+    fn register_local(&self, epoch: u64, record: DelegationRecord) -> Option<u64> {
         let now = self.now();
         let mut inner = self.inner.write();
-        inner.owner.grant_dropped(record.home, record.file, dropped_before);
         let is_owner = inner.rings.owner_of(record.file) == Some(self.me);
-        // A write delegation must not coexist with a grant.
-        let has_grants = record.is_to_write && inner.owner.has_grants(record.file, now);
-        if inner.owner.epoch() != epoch || is_owner && has_grants {
+        if inner.owner.epoch() != epoch || record.is_to_write {
             return None;
         }
         let unchanged = if is_owner { inner.owner.can_delegate(record.file, now)? } else { 0 };
         // Still under `inner`, so that a mutation that begins afterwards finds the record.
         let mut table = self.registry.table.lock();
-        (table.can_delegate(&record, now) && table.insert(record)).then_some(unchanged)
+        (table.can_delegate(record.file, now) && table.insert(record)).then_some(unchanged)
     }
 
     /// The other nodes that are serving or draining.
@@ -213,40 +200,22 @@ impl Coherence {
 
     pub(super) async fn send(&self, to: NodeId, message: &Message, timeout: Duration) -> Result<Response, CallError> {
         let response = self.exchange(to, message, timeout).await?;
-        // Even a malformed response shows that the node has a registry.
-        self.registry.legacy_nodes.lock().remove(&to);
         response.ok_or_else(|| CallError::Unknown("cannot decode the response".into()))
     }
 
     /// Like [`Coherence::send`], but retries until the node responds or leaves, or the timeout expires.
-    pub(super) async fn send_with_retry(&self, to: NodeId, message: &Message) -> Result<Response, NoResponse> {
+    pub(super) async fn send_with_retry(&self, to: NodeId, message: &Message) -> Option<Response> {
         let deadline = Instant::now() + RETRY_TIMEOUT;
         loop {
             match self.send(to, message, RPC_TIMEOUT).await {
-                Ok(Response::Refused) => {}
-                Ok(response) => return Ok(response),
-                Err(CallError::NotSent(_)) if self.probe_legacy(to).await => return Err(NoResponse::Legacy),
-                Err(_) => {}
+                Ok(Response::Refused) | Err(_) => {}
+                Ok(response) => return Some(response),
             }
             if Instant::now() >= deadline || !self.active_peers().contains(&to) {
-                return Err(NoResponse::Unreachable);
+                return None;
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
-    }
-
-    /// Probes whether a node responds on other topics but not on the registry's, and records it if so.
-    async fn probe_legacy(&self, node: NodeId) -> bool {
-        let probe = crate::messages::Message::Released { epoch: 0 };
-        let is_legacy = self.call(node, &probe, RPC_TIMEOUT).await.is_ok()
-            && self
-                .send(node, &Message::Returned(Vec::new()), RPC_TIMEOUT)
-                .await
-                .is_err_and(|error| error.is_unknown_topic());
-        if is_legacy {
-            self.registry.legacy_nodes.lock().insert(node);
-        }
-        is_legacy
     }
 
     /// Fetches all pages of records from a peer.
@@ -258,8 +227,8 @@ impl Coherence {
         let mut records = Vec::new();
         loop {
             let response = self.send_with_retry(node, &request(records.last())).await;
-            let Ok(Response::Records { records: page, is_complete, number, .. }) = response else {
-                return FetchedRecords { records, is_complete: response == Err(NoResponse::Legacy) };
+            let Some(Response::Records { records: page, is_complete, number, .. }) = response else {
+                return FetchedRecords { records, is_complete: false };
             };
             self.registry.table.lock().advance_number(number);
             let is_last = page.len() < PAGE_MAX;
@@ -275,9 +244,9 @@ impl Coherence {
     pub(crate) fn send_returns(self: &Arc<Self>) {
         let Some(batch) = self.registry.pending_returns.lock().take() else { return };
         let Some(ring) = self.ring() else { return };
-        let (now, mut by_node) = (self.now(), BTreeMap::<NodeId, Vec<DelegationReturn>>::new());
+        let mut by_node = BTreeMap::<NodeId, Vec<DelegationReturn>>::new();
         for &(entry, ref copies) in &batch.returns {
-            self.registry.table.lock().apply_return(entry, now);
+            self.registry.table.lock().apply_return(entry);
             let nodes: BTreeSet<_> = replicas(&ring, entry.file).chain(copies.iter().copied()).collect();
             let others = nodes.into_iter().filter(|node| *node != self.me);
             others.for_each(|node| by_node.entry(node).or_default().push(entry));
@@ -301,17 +270,19 @@ impl Coherence {
     }
 
     fn records_response(&self, table: &DelegationTable, records: Vec<DelegationRecord>) -> Response {
-        let (is_complete, write_hint) = (table.is_complete(self.now()), self.registry.write_hint.is_in_use());
-        Response::Records { records, is_complete, write_hint, number: table.number() }
+        Response::Records {
+            records,
+            is_complete: table.is_complete(self.now()),
+            write_hint: false,
+            number: table.number(),
+        }
     }
 
     async fn handle_delegation_message(&self, from: NodeId, message: Message) -> Response {
-        self.registry.legacy_nodes.lock().remove(&from);
         match message {
-            Message::Register { epoch, record, dropped_before } => {
+            Message::Register { epoch, record, .. } => {
                 self.wait_for_ring(epoch).await;
-                let unchanged =
-                    if record.home == from { self.register_local(epoch, record, dropped_before) } else { None };
+                let unchanged = if record.home == from { self.register_local(epoch, record) } else { None };
                 unchanged.map_or(Response::Refused, Response::Registered)
             }
             Message::Replicate { epoch, records } => {
@@ -322,8 +293,8 @@ impl Coherence {
                 Response::done(inner.owner.epoch() <= epoch && records.into_iter().all(|record| table.insert(record)))
             }
             Message::Returned(returns) => {
-                let (now, mut table) = (self.now(), self.registry.table.lock());
-                returns.into_iter().for_each(|entry| table.apply_return(entry, now));
+                let mut table = self.registry.table.lock();
+                returns.into_iter().for_each(|entry| table.apply_return(entry));
                 Response::Done
             }
             Message::Recall(record) => match self.registry.host.get() {
@@ -357,15 +328,10 @@ impl Coherence {
                     None => Response::Refused,
                 }
             }
-            Message::WriteDelegationsInUse => {
-                self.registry.write_hint.mark_in_use();
-                Response::Done
-            }
-            Message::Flush { epoch, files, requester } => {
-                self.flush_local(epoch, &files, requester).await.map_or(Response::Refused, Response::Files)
-            }
-            Message::RecentlyWritten { epoch, files, requester } => {
-                self.recently_written_local(epoch, &files, requester).map_or(Response::Refused, Response::Files)
+            Message::WriteDelegationsInUse => Response::Refused,
+            Message::Flush { files, requester, .. } => Response::Files(self.flush(files, requester).await),
+            Message::RecentlyWritten { files, requester, .. } => {
+                Response::Files(self.write_delegated(files, requester))
             }
             Message::RecallAll { epoch, file } => {
                 Response::done(self.owns(epoch, [file]).await && self.recall_all_for(from, file).await)
@@ -376,21 +342,11 @@ impl Coherence {
 
 #[async_trait]
 impl DelegationRegistry for Coherence {
-    async fn keep(&self, file: FileKey, client: u64, payload: Bytes, is_write: bool) -> Option<Registration> {
-        if !self.registry.legacy_nodes.lock().is_empty()
-            && self.active_peers().iter().any(|node| self.registry.legacy_nodes.lock().contains(node))
-        {
-            return None;
-        }
+    async fn keep(&self, file: FileKey, client: u64, payload: Bytes) -> Option<Registration> {
         let (epoch, nodes) = {
             let inner = self.inner.read();
             (inner.owner.epoch(), replicas(inner.rings.latest()?, file).collect::<Vec<_>>())
         };
-        // This covers the members of the current ring. A node that joins later asks the others.
-        if is_write && !self.announce_write_delegations().await {
-            return None;
-        }
-        let dropped_before = if is_write { self.inner.write().holder.drop_grant(file) } else { 0 };
         let record = {
             let mut table = self.registry.table.lock();
             let number = table.next_number();
@@ -400,7 +356,7 @@ impl DelegationRegistry for Coherence {
                 home: self.me,
                 number,
                 what: payload,
-                is_to_write: is_write,
+                is_to_write: false,
                 is_revoked: false,
             };
             if !nodes.contains(&self.me) && !table.insert(record.clone()) {
@@ -413,13 +369,11 @@ impl DelegationRegistry for Coherence {
             let record = record.clone();
             async move {
                 if node == self.me {
-                    return self.register_local(epoch, record, dropped_before);
+                    return self.register_local(epoch, record);
                 }
-                let message = Message::Register { epoch, record, dropped_before };
+                let message = Message::Register { epoch, record, dropped_before: 0 };
                 match self.send(node, &message, RPC_TIMEOUT).await {
                     Ok(Response::Registered(unchanged)) => Some(unchanged),
-                    // An earlier release does not report the time.
-                    Ok(Response::Done) => Some(0),
                     _ => None,
                 }
             }
@@ -483,35 +437,14 @@ impl DelegationRegistry for Coherence {
         claimed
     }
 
-    fn are_written(&self) -> bool {
-        self.registry.write_hint.may_be_in_use()
-    }
-
-    fn is_written(&self, file: FileKey, requester: Option<u64>) -> bool {
-        self.registry.has_write_delegation(file, requester)
-    }
-
-    async fn sent(&self, files: &[FileKey], requester: Option<u64>) -> bool {
-        self.wait_for_flush(files, requester).await
-    }
-
-    async fn were_written(&self, files: &[FileKey], requester: Option<u64>) -> Vec<FileKey> {
-        Coherence::recently_written(self, files, requester).await
-    }
-
     async fn clear(&self, file: FileKey) -> bool {
         let node = match self.route(file) {
             Route::Mine => return self.recall_all_for(self.me, file).await,
             Route::At(node) => node,
             Route::Nobody => return false,
         };
-        match self.send(node, &Message::RecallAll { epoch: self.epoch(), file }, RECALL_ALL_TIMEOUT + RPC_TIMEOUT).await
-        {
-            Ok(response) => response == Response::Done,
-            // No delegations exist while a node runs a release without the registry.
-            Err(CallError::NotSent(_)) => self.probe_legacy(node).await,
-            Err(CallError::Unknown(_)) => false,
-        }
+        let message = Message::RecallAll { epoch: self.epoch(), file };
+        self.send(node, &message, RECALL_ALL_TIMEOUT + RPC_TIMEOUT).await == Ok(Response::Done)
     }
 }
 

@@ -7,24 +7,18 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Bound::{Excluded, Included, Unbounded},
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
 };
 
 use ahash::{HashMap, HashSet, RandomState};
 use forebay_meta::state::{FileKey, NodeId};
 use forebay_proto::cluster::Ring as Placement;
-use forebay_vfs::delegation::{DelegationRecord, DelegationReturn, ExpiringSet, RecallCooldown};
+use forebay_vfs::delegation::{DelegationRecord, DelegationReturn, RecallCooldown};
 use serde::{Deserialize, Serialize};
 
 use crate::ring_history::replicas;
 
 /// Maximum number of records, at about 400 bytes each.
 const RECORDS_MAX: usize = 1 << 20;
-/// How long a file counts as recently written after its write delegation ended.
-const RECENT_WRITE_MS: u64 = 10_000;
 /// How long a mutation waits for a client whose home node has failed or does not respond for it.
 pub const ORPHAN_REVOKE_MS: u64 = forebay_vfs::delegation::UNREACHABLE_HOLDER_WAIT_MS;
 /// If a client was not found missing for this long, it may have been reachable meanwhile, and the wait restarts.
@@ -85,10 +79,6 @@ pub struct DelegationTable {
     records: BTreeMap<RecordKey, Record>,
     files: HashMap<FileKey, Vec<u64>>,
     cooldown: RecallCooldown<FileKey, RandomState>,
-    /// Files whose write delegation ended recently.
-    recently_written: ExpiringSet<FileKey, RandomState, RECENT_WRITE_MS>,
-    /// Number of write delegations, shared so that callers can check it without the lock.
-    write_count: Arc<AtomicUsize>,
     /// Clients that were not in the metadata store at the last sweep. This node's replica may have been lagging.
     unknown: HashSet<u64>,
     completeness: Completeness,
@@ -182,30 +172,19 @@ impl DelegationTable {
         if self.records.len() >= RECORDS_MAX {
             return false;
         }
-        self.write_count.fetch_add(usize::from(record.is_to_write), Ordering::AcqRel);
-        match self
-            .records
-            .insert(key, Record { delegation: record, absence: None, received_at: self.received, copies: Vec::new() })
-        {
-            Some(previous) => self.uncount(&previous.delegation),
-            None => self.files.entry(key.file).or_default().push(key.client),
+        let record = Record { delegation: record, absence: None, received_at: self.received, copies: Vec::new() };
+        if self.records.insert(key, record).is_none() {
+            self.files.entry(key.file).or_default().push(key.client);
         }
         true
     }
 
-    fn uncount(&self, record: &DelegationRecord) {
-        self.write_count.fetch_sub(usize::from(record.is_to_write), Ordering::AcqRel);
-    }
-
     /// Removes a returned delegation or marks a revoked one, unless a newer delegation has replaced it.
-    pub fn apply_return(&mut self, DelegationReturn { file, client, number, is_revoked }: DelegationReturn, now: u64) {
+    pub fn apply_return(&mut self, DelegationReturn { file, client, number, is_revoked }: DelegationReturn) {
         let key = RecordKey { client, file };
         let Some(existing) = self.records.get_mut(&key).filter(|existing| existing.delegation.number <= number) else {
             return;
         };
-        if existing.delegation.is_to_write {
-            self.recently_written.insert(file, now);
-        }
         if is_revoked {
             existing.delegation.is_revoked = true;
         } else {
@@ -214,8 +193,7 @@ impl DelegationTable {
     }
 
     fn remove(&mut self, key: RecordKey) {
-        let Some(record) = self.records.remove(&key) else { return };
-        self.uncount(&record.delegation);
+        self.records.remove(&key);
         if let Some(clients) = self.files.get_mut(&key.file) {
             clients.retain(|client| *client != key.client);
             if clients.is_empty() {
@@ -224,32 +202,14 @@ impl DelegationTable {
         }
     }
 
-    /// Whether a delegation may be granted: the file is not in cooldown, and a write delegation would be exclusive.
-    pub fn can_delegate(&self, requested: &DelegationRecord, now: u64) -> bool {
-        let conflicts =
-            |other: &DelegationRecord| other.client != requested.client && (other.is_to_write || requested.is_to_write);
-        !self.cooldown.contains(&requested.file, now) && !self.iter_file(requested.file).any(conflicts)
+    /// Whether a file is neither in cooldown nor has a write delegation.
+    pub fn can_delegate(&self, file: FileKey, now: u64) -> bool {
+        !self.cooldown.contains(&file, now) && !self.iter_file(file).any(|other| other.is_to_write)
     }
 
     /// Starts a file's cooldown.
     pub fn start_cooldown(&mut self, file: FileKey, now: u64) {
         self.cooldown.insert(file, now);
-    }
-
-    /// The number of write delegations, readable without locking the registry.
-    pub fn write_count(&self) -> Arc<AtomicUsize> {
-        self.write_count.clone()
-    }
-
-    /// The write delegations of a file, except that of client `requester`.
-    pub fn write_delegations(&self, file: FileKey, requester: Option<u64>) -> impl Iterator<Item = &DelegationRecord> {
-        self.iter_file(file).filter(move |record| record.is_to_write && Some(record.client) != requester)
-    }
-
-    /// Whether a client other than `requester` has a write delegation of the file, or one ended in the last few
-    /// seconds.
-    pub fn is_recently_written(&self, file: FileKey, requester: Option<u64>, now: u64) -> bool {
-        self.recently_written.contains(&file, now) || self.write_delegations(file, requester).next().is_some()
     }
 
     /// The unrevoked delegations of a file.
@@ -436,34 +396,24 @@ mod tests {
     fn regranted_delegation_survives_return_of_the_earlier_one() {
         let mut table = DelegationTable::default();
         assert!(table.insert(delegation(1, 5)) && table.next_number() > 5, "numbers advance past those of other nodes");
-        table.apply_return(returned(1, 4), 0);
+        table.apply_return(returned(1, 4));
         assert_eq!(table.delegations(file(1)), [delegation(1, 5)]);
-        table.apply_return(returned(1, 5), 0);
+        table.apply_return(returned(1, 5));
         assert_eq!((table.delegations(file(1)).len(), table.len(), table.files.len()), (0, 0, 0));
         table.start_cooldown(file(1), 100);
-        let can_delegate = |now| table.can_delegate(&delegation(1, 6), now);
+        let can_delegate = |now| table.can_delegate(file(1), now);
         assert!(!can_delegate(100 + RECALL_COOLDOWN_MS - 1) && can_delegate(100 + RECALL_COOLDOWN_MS));
     }
 
     #[test]
-    fn write_delegation_is_exclusive() {
+    fn write_delegation_of_the_previous_release_excludes_others_until_its_return() {
         let mut table = DelegationTable::default();
-        let write_count = table.write_count();
-        let (read, write) = (delegation(1, 1), DelegationRecord { is_to_write: true, ..delegation(1, 1) });
-        let of_other = |record: &DelegationRecord| DelegationRecord { client: CLIENT + 1, ..record.clone() };
-        assert!(table.insert(read.clone()));
-        assert!(table.can_delegate(&of_other(&read), 0) && !table.can_delegate(&of_other(&write), 0));
-        assert!(table.can_delegate(&write, 0), "the same client may upgrade");
-        assert!(table.insert(DelegationRecord { number: 2, ..write }) && !table.can_delegate(&of_other(&read), 0));
-        let counts = |table: &DelegationTable, requester| {
-            (table.write_delegations(file(1), requester).count(), write_count.load(Ordering::Relaxed))
-        };
-        assert_eq!((counts(&table, None), counts(&table, Some(CLIENT))), ((1, 1), (0, 1)));
-        table.apply_return(returned(1, 2), 1_000);
-        assert_eq!(counts(&table, None), (0, 0));
-        let recent = [1_000, 1_000 + RECENT_WRITE_MS - 1, 1_000 + RECENT_WRITE_MS]
-            .map(|now| table.is_recently_written(file(1), None, now));
-        assert_eq!(recent, [true, true, false], "an earlier reply of the source may predate the flush");
+        assert!(table.insert(delegation(1, 1)) && table.can_delegate(file(1), 0));
+        assert!(
+            table.insert(DelegationRecord { is_to_write: true, ..delegation(1, 2) }) && !table.can_delegate(file(1), 0)
+        );
+        table.apply_return(returned(1, 2));
+        assert!(table.can_delegate(file(1), 0));
     }
 
     #[test]

@@ -14,12 +14,12 @@ use forebay_proto::{
 
 use super::identity::{self, Arrival};
 use crate::{
-    files::{Delegations, ExportObject},
+    files::ExportObject,
     nfs3::{RETRY_DELAY, RETRY_TIMEOUT, object},
-    ops::{self, Context, admission, break_delegation, lock_revalidation, open_pin, write_delegation},
+    ops::{self, Context, admission, break_delegation, lock_revalidation, open_pin},
     server::Server,
     state::{
-        files::{Need, Requested},
+        files::Requested,
         locks::{LockConflict, LockOwner},
         reports::FileLabel,
     },
@@ -128,8 +128,8 @@ impl Request {
         &self,
         cx: &Context<'a>,
     ) -> Result<Option<break_delegation::MutationGuard<'a>>, Status> {
-        if !self.lock.exclusive && cx.server.delegation_mode(&self.node.export) != Delegations::On {
-            return write_delegation::wait_for_writers(cx, &self.node, Need::Look).await.map(|()| None);
+        if !self.lock.exclusive {
+            return Ok(None);
         }
         let guard = break_delegation::begin(cx, &self.node).await?;
         if break_delegation::recall_all(cx, &self.node).await { Ok(guard) } else { Err(Status::Delay) }

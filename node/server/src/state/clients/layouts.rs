@@ -163,7 +163,7 @@ mod tests {
     use forebay_proto::nfs4::Verifier;
 
     use super::*;
-    use crate::state::clients::{ClientPrincipal, DelegationCapabilities, ExchangeRequest};
+    use crate::state::clients::{ClientPrincipal, ExchangeRequest};
 
     #[test]
     fn layout_recall_is_not_repeated_until_it_fails() {
@@ -171,16 +171,8 @@ mod tests {
         let principal = ClientPrincipal { flavor: 1, uid: 7 };
         for owner in [b"a", b"b"] {
             let verifier = Verifier::default();
-            let request = ExchangeRequest {
-                owner,
-                verifier,
-                principal,
-                flags: 0,
-                may_reclaim: false,
-                known: None,
-                software: "",
-                ahead: DelegationCapabilities::default(),
-            };
+            let request =
+                ExchangeRequest { owner, verifier, principal, flags: 0, may_reclaim: false, known: None, software: "" };
             clients.exchange_id(request, |_| false, 90_000, now).unwrap();
         }
         let due = |clients: &Clients| clients.take_layout_recalls(now).len();

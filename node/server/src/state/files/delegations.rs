@@ -3,16 +3,13 @@
 //! Invariants: no other client has an open that conflicts with a delegation. No delegation is granted during a mutation
 //! without an open, or in the cooldown after a recall.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use forebay_proto::cluster;
 use forebay_vfs::{Credentials, FileAttributes, delegation::RecallCooldown};
 
 use super::*;
-use crate::{
-    files::ExportObject,
-    state::{Now, write_watch::WriteWatch},
-};
+use crate::{files::ExportObject, state::Now};
 
 /// Flag in a stateid's first byte for delegation stateids.
 pub(super) const DELEGATION_FLAG: u8 = 0x40;
@@ -23,15 +20,6 @@ const CLIENT_MAX: u32 = (32 << 10) / SHARDS as u32;
 const RECALL_ONE_IN: usize = 16;
 const RECALL_INTERVAL_MS: u64 = 1_000;
 
-/// What a delegation allows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DelegationKind {
-    /// The client may open and read the file locally.
-    Read,
-    /// The client may use the file as if it had exclusive access.
-    Write,
-}
-
 /// A request for a delegation.
 #[derive(Clone, Debug)]
 pub struct DelegationRequest {
@@ -39,29 +27,13 @@ pub struct DelegationRequest {
     /// Who opened the file.
     pub user: Credentials,
     pub node: ExportObject,
-    pub kind: DelegationKind,
-    /// The space limit in bytes.
-    pub ahead: u64,
-    /// The delegation includes the timestamps.
-    pub keeps_times: bool,
     /// The change attribute that the client knows.
     pub change: u64,
 }
 
-/// The access that a caller needs to a file that others may have a delegation of.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Need {
-    /// Reading data or attributes, which conflicts with write delegations.
-    Look,
-    /// Mutating the file or denying access to it, which conflicts with all delegations.
-    Change,
-}
-
-impl Need {
-    /// The access that an open needs.
-    pub fn of_open(access: ShareBits, deny: ShareBits) -> Self {
-        if access & open::ACCESS_WRITE != 0 || deny != 0 { Self::Change } else { Self::Look }
-    }
+/// Whether an open conflicts with the delegations of other clients.
+pub(super) fn conflicts(access: ShareBits, deny: ShareBits) -> bool {
+    access & open::ACCESS_WRITE != 0 || deny != 0
 }
 
 /// A delegation, with all that a callback to its holder needs.
@@ -72,15 +44,13 @@ pub struct DelegationInfo {
     pub user: Credentials,
     pub stateid: Stateid,
     pub node: ExportObject,
-    pub kind: DelegationKind,
-    /// The space limit in bytes.
-    pub ahead: u64,
-    /// The delegation includes the timestamps.
-    pub keeps_times: bool,
     /// The change attribute at the time of the grant.
     pub change: u64,
     /// In a cluster: its ID in the delegation registry.
     pub kept_as: Option<RegistryId>,
+    /// A write delegation of release 0.3.0, which came with an adopted client. It is recalled, and until its return the
+    /// holder may flush with it.
+    pub is_write: bool,
 }
 
 /// A delegation's ID in the registry: the file and the delegation number.
@@ -94,45 +64,8 @@ struct Delegation {
     is_unconfirmed: bool,
     /// The order in which delegations were granted.
     number: u64,
-    /// Of a read delegation: the change attribute at the last check. `None`: the holder has changed the file since.
+    /// The change attribute at the last check. `None`: the holder has changed the file since.
     baseline: Option<u64>,
-    /// Set for a write delegation.
-    watch: Option<WriteWatch>,
-    /// How many change attributes were synthesized for the holder's dirty data.
-    change_offset: u64,
-}
-
-impl Delegation {
-    fn conflicts_with(&self, by: Option<ClientId>, need: Need) -> bool {
-        Some(self.info.client) != by && (self.info.kind == DelegationKind::Write || need == Need::Change)
-    }
-}
-
-/// Delegation counts over all shards, which every call checks without a lock.
-#[derive(Debug, Default)]
-pub(super) struct Totals {
-    pub(super) all: AtomicUsize,
-    pub(super) writes: AtomicUsize,
-    /// The sum of the space limits.
-    pub(super) reserved_space: AtomicU64,
-}
-
-impl Totals {
-    fn add(&self, info: &DelegationInfo) {
-        self.all.fetch_add(1, Ordering::AcqRel);
-        self.reserved_space.fetch_add(info.ahead, Ordering::AcqRel);
-        if info.kind == DelegationKind::Write {
-            self.writes.fetch_add(1, Ordering::AcqRel);
-        }
-    }
-
-    fn subtract(&self, info: &DelegationInfo) {
-        self.all.fetch_sub(1, Ordering::AcqRel);
-        self.reserved_space.fetch_sub(info.ahead, Ordering::AcqRel);
-        if info.kind == DelegationKind::Write {
-            self.writes.fetch_sub(1, Ordering::AcqRel);
-        }
-    }
 }
 
 /// The delegations of one shard.
@@ -153,17 +86,17 @@ pub(super) struct Delegations {
     granted: u64,
     /// No delegation is recalled to make room before this time.
     full_until: Now,
-    totals: Arc<Totals>,
+    total: Arc<AtomicUsize>,
 }
 
 impl Delegations {
-    pub(super) fn new(totals: Arc<Totals>) -> Self {
-        Self { totals, ..Self::default() }
+    pub(super) fn new(total: Arc<AtomicUsize>) -> Self {
+        Self { total, ..Self::default() }
     }
 
-    /// Whether another client has a conflicting delegation.
-    pub(super) fn has_conflict(&self, file: StateKey, by: Option<ClientId>, need: Need) -> bool {
-        self.files.get(&file).is_some_and(|entries| entries.iter().any(|entry| entry.conflicts_with(by, need)))
+    /// Whether a client other than `by` has a delegation.
+    pub(super) fn has_conflict(&self, file: StateKey, by: Option<ClientId>) -> bool {
+        self.files.get(&file).is_some_and(|entries| entries.iter().any(|entry| Some(entry.info.client) != by))
     }
 
     pub(super) fn is_delegated(&self, file: StateKey) -> bool {
@@ -199,7 +132,7 @@ impl Delegations {
         }
         for entry in &removed {
             self.count -= 1;
-            self.totals.subtract(&entry.info);
+            self.total.fetch_sub(1, Ordering::AcqRel);
             if let Some(count) = self.counts.get_mut(&entry.info.client) {
                 *count -= 1;
                 if *count == 0 {
@@ -229,17 +162,6 @@ impl Delegations {
         entries.filter(|entry| Some(entry.info.client) == by).for_each(|entry| entry.baseline = None);
     }
 
-    /// Treats the close of an open for writing as a mutation. A write delegation tracks each mutation itself.
-    pub(super) fn closed_by(&mut self, file: StateKey, by: ClientId) {
-        if self
-            .files
-            .get(&file)
-            .is_some_and(|entries| entries.iter().all(|entry| entry.info.kind == DelegationKind::Read))
-        {
-            self.changed_by(file, Some(by));
-        }
-    }
-
     fn has_too_many(&self, client: ClientId) -> bool {
         self.counts.get(&client).is_some_and(|count| *count >= CLIENT_MAX)
     }
@@ -253,13 +175,8 @@ pub(super) fn is_delegation(other: &Other) -> bool {
 impl FileTable {
     /// Grants a delegation, or returns why not. A client can have only one per file.
     pub fn delegate(&mut self, file: StateKey, request: DelegationRequest, now: Now) -> Result<Stateid, NoDelegation> {
-        let DelegationRequest { client, user, node, kind, ahead: limit, keeps_times: delegates_times, change } =
-            request;
+        let DelegationRequest { client, user, node, change } = request;
         let opens = self.files.get(&file).map_or(&[][..], |state| &state.opens);
-        let need = if kind == DelegationKind::Write { Need::Change } else { Need::Look };
-        let conflicts = |open: &&Open| {
-            open.client != client && (need == Need::Change || Need::of_open(open.access, open.deny) == Need::Change)
-        };
         let delegations = &self.delegations;
         if delegations.files.get(&file).is_some_and(|entries| entries.iter().any(|entry| entry.info.client == client)) {
             return Err(NoDelegation::NotSupportedUpgrade);
@@ -268,8 +185,7 @@ impl FileTable {
         let is_changing = delegations.changing.contains_key(&file);
         if in_cooldown
             || is_changing
-            || opens.iter().any(|open| conflicts(&open))
-            || delegations.has_conflict(file, Some(client), need)
+            || opens.iter().any(|open| open.client != client && conflicts(open.access, open.deny))
         {
             return Err(NoDelegation::Contention(false));
         }
@@ -279,17 +195,7 @@ impl FileTable {
         let mut other = self.new_other();
         other[0] |= DELEGATION_FLAG;
         let stateid = Stateid { seqid: 1, other };
-        let info = DelegationInfo {
-            client,
-            user,
-            stateid,
-            node,
-            kind,
-            ahead: limit,
-            keeps_times: delegates_times,
-            change,
-            kept_as: None,
-        };
+        let info = DelegationInfo { client, user, stateid, node, change, kept_as: None, is_write: false };
         self.insert_delegation(file, info, false);
         Ok(stateid)
     }
@@ -321,18 +227,15 @@ impl FileTable {
         let delegations = &mut self.delegations;
         delegations.count += 1;
         *delegations.counts.entry(info.client).or_default() += 1;
-        delegations.totals.add(&info);
+        delegations.total.fetch_add(1, Ordering::AcqRel);
         delegations.granted += 1;
         let (baseline, number) = (Some(info.change), delegations.granted);
-        let watch = (info.kind == DelegationKind::Write).then(|| WriteWatch::new(info.change));
         delegations.files.entry(file).or_default().push(Delegation {
             info,
             is_recalled: false,
             is_unconfirmed,
             number,
             baseline,
-            watch,
-            change_offset: 0,
         });
     }
 
@@ -352,17 +255,11 @@ impl FileTable {
         })
     }
 
-    /// Marks other clients' conflicting delegations as recalled, and starts the cooldown. Returns those that were not
+    /// Marks other clients' delegations as recalled, and starts the cooldown. Returns those that were not
     /// recalled before, or `None` if there is no conflict.
-    pub fn begin_recall(
-        &mut self,
-        file: StateKey,
-        by: Option<ClientId>,
-        need: Need,
-        now: Now,
-    ) -> Option<Vec<DelegationInfo>> {
+    pub fn begin_recall(&mut self, file: StateKey, by: Option<ClientId>, now: Now) -> Option<Vec<DelegationInfo>> {
         let entries = self.delegations.files.get_mut(&file)?;
-        let mut conflicting = entries.iter_mut().filter(|entry| entry.conflicts_with(by, need)).peekable();
+        let mut conflicting = entries.iter_mut().filter(|entry| Some(entry.info.client) != by).peekable();
         conflicting.peek()?;
         let mark_recalled = |entry: &mut Delegation| {
             let was_recalled = std::mem::replace(&mut entry.is_recalled, true);
@@ -375,15 +272,7 @@ impl FileTable {
 
     /// Whether a client other than `by` has a delegation of the file.
     pub fn is_delegated_to_another(&self, file: StateKey, by: Option<ClientId>) -> bool {
-        self.delegations.has_conflict(file, by, Need::Change)
-    }
-
-    /// Whether a client of this node has a delegation of the file that is in the registry.
-    pub fn is_registered(&self, file: StateKey) -> bool {
-        self.delegations
-            .files
-            .get(&file)
-            .is_some_and(|entries| entries.iter().any(|entry| entry.info.kept_as.is_some()))
+        self.delegations.has_conflict(file, by)
     }
 
     /// Finds a client's delegation by stateid.
@@ -439,11 +328,6 @@ impl FileTable {
         Some(entry)
     }
 
-    pub(super) fn write_holders(&self) -> Vec<ClientId> {
-        let all = self.delegations.files.values().flatten().map(|entry| &entry.info);
-        all.filter(|info| info.kind == DelegationKind::Write).map(|info| info.client).collect()
-    }
-
     /// FREE_STATEID for a revoked delegation. Returns whether the stateid was one.
     pub fn free_revoked(&mut self, client: ClientId, stateid: &Stateid) -> bool {
         let is_revoked = self.delegations.revoked.get(&stateid.other) == Some(&client);
@@ -465,15 +349,8 @@ impl FileTable {
         self.check_revoked(client, stateid)?;
         let entry = self.delegations.find(file, client, &stateid.other).ok_or(Status::BadStateid)?;
         check_seqid(stateid.seqid, entry.info.stateid.seqid)?;
-        let access = if entry.info.kind == DelegationKind::Write { open::ACCESS_BOTH } else { open::ACCESS_READ };
+        let access = if entry.info.is_write { open::ACCESS_BOTH } else { open::ACCESS_READ };
         Ok(StateidAccess { access, uid: entry.info.user.uid })
-    }
-
-    /// Checks that a stateid is that of a delegation which includes the timestamps.
-    pub fn check_delegated_times(&self, file: StateKey, client: ClientId, stateid: &Stateid) -> Result<(), Status> {
-        self.granted_by_delegation(file, client, stateid)?;
-        let found = self.delegations.find(file, client, &stateid.other).filter(|entry| entry.info.keeps_times);
-        found.map(|_| ()).ok_or(Status::BadStateid)
     }
 
     /// TEST_STATEID for a delegation stateid.
@@ -491,7 +368,7 @@ impl FileTable {
             return false;
         }
         let opens = self.files.get(&file).map_or(&[][..], |state| &state.opens);
-        let writes = |open: &Open| open.client != client && Need::of_open(open.access, open.deny) == Need::Change;
+        let writes = |open: &Open| open.client != client && conflicts(open.access, open.deny);
         let changing = self.delegations.changing.get(&file).map_or(&[][..], |changing| changing);
         opens.iter().any(writes) || changing.iter().any(|by| *by != Some(client))
     }
@@ -514,7 +391,7 @@ impl FileTable {
         self.delegations.changed_by(file, by);
     }
 
-    /// Returns the delegations to revalidate. Recalled ones are skipped, as are read delegations whose holder has the
+    /// Returns the delegations to revalidate. Recalled ones are skipped, as are those whose holder has the
     /// file open for writing.
     pub fn to_revalidate(&mut self) -> Vec<DelegationInfo> {
         let mut watched = Vec::new();
@@ -522,7 +399,7 @@ impl FileTable {
             let opens = self.files.get(file).map_or(&[][..], |state| &state.opens);
             for entry in entries.iter_mut().filter(|entry| !entry.is_recalled) {
                 let writes = |open: &Open| open.client == entry.info.client && open.access & open::ACCESS_WRITE != 0;
-                if entry.watch.is_none() && opens.iter().any(writes) {
+                if !entry.info.is_write && opens.iter().any(writes) {
                     entry.baseline = None;
                 } else {
                     watched.push(entry.info.clone());
@@ -532,11 +409,7 @@ impl FileTable {
         watched
     }
 
-    pub(crate) fn write_watch(&mut self, file: StateKey, stateid: &Stateid) -> Option<&mut WriteWatch> {
-        self.delegations.find_mut(file, stateid)?.watch.as_mut()
-    }
-
-    /// Whether the file's current change attribute matches the baseline of a read delegation.
+    /// Whether the file's current change attribute matches the delegation's baseline.
     pub fn check_unchanged(&mut self, file: StateKey, stateid: &Stateid, change: u64) -> bool {
         self.delegations.find_mut(file, stateid).is_none_or(|entry| *entry.baseline.get_or_insert(change) == change)
     }
@@ -553,28 +426,8 @@ impl FileTable {
         attributes: &FileAttributes,
     ) -> Option<u64> {
         let entry = self.delegations.files.get(&file)?.iter().find(|entry| entry.info.client == client)?;
-        if let Some(watch) = &entry.watch {
-            return watch.may_be_foreign(attributes).then_some(entry.info.change);
-        }
         let writes = |open: &Open| open.client == client && open.access & open::ACCESS_WRITE != 0;
         let may_write = || self.files.get(&file).is_some_and(|state| state.opens.iter().any(writes));
         entry.baseline.filter(|baseline| *baseline != attributes.change && !may_write())
-    }
-
-    /// Returns the write delegation of a client other than `by`.
-    pub fn other_writer(&self, file: StateKey, by: Option<ClientId>) -> Option<DelegationInfo> {
-        let entries = self.delegations.files.get(&file)?;
-        entries
-            .iter()
-            .find(|entry| entry.info.kind == DelegationKind::Write && Some(entry.info.client) != by)
-            .map(|entry| entry.info.clone())
-    }
-
-    /// Counts a synthesized change attribute for the holder's dirty data, and returns the count.
-    pub fn next_change_offset(&mut self, file: StateKey, stateid: &Stateid) -> u64 {
-        self.delegations.find_mut(file, stateid).map_or(0, |entry| {
-            entry.change_offset += 1;
-            entry.change_offset
-        })
     }
 }

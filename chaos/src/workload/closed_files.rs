@@ -1,4 +1,4 @@
-//! Write delegation workload: clients create and close files without flushing, and other clients read them.
+//! Clients create and close files, and other clients read them.
 //!
 //! It checks that any open after a close sees the complete file.
 
@@ -37,7 +37,7 @@ impl ClosedFiles {
     pub async fn create_and_read(self: Arc<Self>, client: Arc<Client>, mut random: Random, pause: Duration) {
         for number in 0.. {
             let file = FIRST_FILE + u32::from(client.number) * FILES_PER_CLIENT + number % FILES_PER_CLIENT;
-            if client.write_delegated(&path(file), generate(file, VERSION, 0)).await {
+            if client.write_new(&path(file), generate(file, VERSION, 0)).await {
                 let mut closed = self.0.lock();
                 closed.retain(|(writer, _)| *writer != client.number);
                 closed.push((client.number, file));
@@ -46,10 +46,6 @@ impl ClosedFiles {
             let other = self.0.lock().iter().find(|(writer, _)| *writer != client.number).copied();
             if let Some((_, file)) = other {
                 read(&client, file).await;
-            }
-            // Flush occasionally, because some delegations are never recalled.
-            if random.below(4) == 0 {
-                client.flush_all();
             }
             tokio::time::sleep(jitter(&mut random, pause)).await;
         }
