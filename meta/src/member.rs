@@ -20,7 +20,7 @@ use crate::{
         self, ChangeError, Group, Options, Peer, Rpc, RpcReply, SnapshotAfter, StartError, Timing, Transport,
         TransportError, Vote,
     },
-    state::{Command, Identity, LATEST_VERSION, NodeId, State},
+    state::{BASE_VERSION, Command, Feature, Identity, LATEST_VERSION, NodeId, State},
 };
 
 /// The directory of the metadata store in a node's data directory.
@@ -64,7 +64,7 @@ pub enum OpenError {
 
 impl MetadataStore {
     /// Opens or creates a standalone node's metadata store in its data directory. `identity` is called only on the
-    /// first start.
+    /// first start. A store of an earlier release is raised to [`BASE_VERSION`].
     ///
     /// # Errors
     /// Fails if the directory is not writable, is in use by another process, or is corrupt.
@@ -87,7 +87,15 @@ impl MetadataStore {
         let store = MetadataStore(Backend::Replicated(group.clone()));
         // A linearizable read waits until the whole log is applied, so the state is complete.
         let result = match group.read_linearizable(|replica| replica.read(|state| state.identity.is_some())).await {
-            Ok(true) => Ok(()),
+            Ok(true) if store.read(|state| state.supports(Feature::Base)) => Ok(()),
+            Ok(true) => {
+                let checked = store.read(|state| state.running_nodes().collect());
+                store
+                    .propose(Command::Finalize { version: BASE_VERSION, checked })
+                    .await
+                    .map(drop)
+                    .map_err(|error| error.to_string())
+            }
             Ok(false) => {
                 // A new store has no earlier release to roll back to.
                 let bootstrap = async {
@@ -122,7 +130,7 @@ impl MetadataStore {
         Ok(MetadataStore(Backend::Replicated(start_group(member_options(id, directory), transport).await?)))
     }
 
-    /// As [`MetadataStore::member`], on a simulated disk. Not part of the stable interface. The future is boxed, so that
+    /// As [`MetadataStore::member`], on a simulated disk. The future is boxed, so that
     /// openraft is compiled in this crate.
     pub fn simulated(
         disk: Arc<raft::simulated::Disk>,

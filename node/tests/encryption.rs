@@ -11,7 +11,7 @@ use forebay_proto::{
     },
     rpc::{AuthStatus, ReplyHeader},
 };
-use forebay_server::files::ExportOptions;
+use forebay_server::{files::ExportOptions, server::Security};
 use rustls::ClientConfig;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -55,7 +55,8 @@ async fn optional_tls_serves_encrypted_and_plaintext_clients() {
     let running = lab.start().await;
     let refused = encrypted(&running, "a", authority.client(None)).await;
     assert!(matches!(&refused, Err(CallError::Io(error)) if error.to_string().contains("does not support TLS")));
-    encryption::enable(&running.server, &authority.files("localhost", false)).unwrap();
+    running.stop().await;
+    let running = start(&lab, &authority.files("localhost", false)).await;
     let session = encrypted(&running, "a", authority.client(None)).await.unwrap();
     reads_and_writes(&session, "encrypted").await;
     reads_and_writes(&running.client("b").await, "clear").await;
@@ -76,16 +77,15 @@ async fn optional_tls_serves_encrypted_and_plaintext_clients() {
 #[tokio::test]
 async fn zero_copy_reads_work_over_tls() {
     let (lab, authority) = (Lab::default(), Authority::new());
-    let (content, running) = (stable_file(&lab).await, lab.start().await);
-    encryption::enable(&running.server, &authority.files("localhost", false)).unwrap();
+    let content = stable_file(&lab).await;
+    let running = start(&lab, &authority.files("localhost", false)).await;
     reads_all_ranges(&encrypted(&running, "a", authority.client(None)).await.unwrap(), &content).await;
 }
 
 #[tokio::test]
 async fn required_tls_rejects_plaintext_clients() {
     let (lab, authority) = (Lab::default(), Authority::new());
-    let running = lab.start().await;
-    encryption::enable(&running.server, &authority.files("localhost", true)).unwrap();
+    let running = start(&lab, &authority.files("localhost", true)).await;
     let refused = Session::open(&SessionOptions::new(running.address, "b", 0, 0)).await;
     let too_weak = ReplyHeader::AuthError(AuthStatus::TOO_WEAK);
     assert!(matches!(refused, Err(CallError::Refused(header)) if header == too_weak), "{refused:?}");
@@ -97,8 +97,8 @@ async fn exports_enforce_tls_and_certificate_names() {
     let encrypts = ExportOptions { encrypted: true, ..no_squash() };
     let named = ExportOptions { certificates: vec!["*.farm.example".into(), "desk.example".into()], ..no_squash() };
     let lab = Lab::new(vec![("/all", no_squash()), ("/encrypted", encrypts), ("/named", named)]);
-    let (authority, running) = (Authority::new(), lab.start().await);
-    encryption::enable(&running.server, &authority.files("localhost", false)).unwrap();
+    let authority = Authority::new();
+    let running = start(&lab, &authority.files("localhost", false)).await;
     let of = |name| authority.client(Some((&authority, name, false)));
     let clients = [
         (running.client("a").await, 1),
@@ -121,8 +121,7 @@ async fn exports_enforce_tls_and_certificate_names() {
 #[tokio::test]
 async fn session_is_bound_to_client_certificate() {
     let (lab, authority) = (Lab::default(), Authority::new());
-    let running = lab.start().await;
-    encryption::enable(&running.server, &authority.files("localhost", false)).unwrap();
+    let running = start(&lab, &authority.files("localhost", false)).await;
     let of = |name| authority.client(Some((&authority, name, false)));
     let session = encrypted(&running, "a", of("render1.farm")).await.unwrap();
     let unauthorized = [running.client("b").await, encrypted(&running, "c", of("render2.farm")).await.unwrap()];
@@ -146,8 +145,7 @@ async fn session_is_bound_to_client_certificate() {
 #[tokio::test]
 async fn invalid_certificate_is_refused() {
     let (lab, authority, other_ca) = (Lab::default(), Authority::new(), Authority::new());
-    let running = lab.start().await;
-    encryption::enable(&running.server, &authority.files("localhost", false)).unwrap();
+    let running = start(&lab, &authority.files("localhost", false)).await;
     for (config, why) in [
         (authority.client(Some((&authority, "a", true))), "CertificateExpired"),
         (authority.client(Some((&other_ca, "a", false))), "UnknownCA"),
@@ -165,8 +163,7 @@ async fn invalid_certificate_is_refused() {
 #[tokio::test]
 async fn rejected_client_gets_the_alert_after_it_has_sent_data() {
     let (lab, authority, other_ca) = (Lab::default(), Authority::new(), Authority::new());
-    let running = lab.start().await;
-    encryption::enable(&running.server, &authority.files("localhost", false)).unwrap();
+    let running = start(&lab, &authority.files("localhost", false)).await;
     // Both CAs have the same name, so the signature is what fails.
     for (issuer, is_expired, alert) in [(&authority, true, "CertificateExpired"), (&other_ca, false, "DecryptError")] {
         let (tcp, name) = (TcpStream::connect(running.address).await.unwrap(), "localhost".try_into().unwrap());
@@ -183,8 +180,7 @@ async fn rejected_client_gets_the_alert_after_it_has_sent_data() {
 #[tokio::test]
 async fn invalid_handshake_closes_connection() {
     let (lab, authority) = (Lab::default().stall(Duration::from_millis(400)), Authority::new());
-    let running = lab.start().await;
-    encryption::enable(&running.server, &authority.files("localhost", true)).unwrap();
+    let running = start(&lab, &authority.files("localhost", true)).await;
     let probe = [40, 0, 2, 100_003, 4, 0, 7, 0, 0, 0].map(u32::to_be_bytes).concat();
     let probe = [&(0x8000_0000 | probe.len() as u32).to_be_bytes()[..], &probe].concat();
     let silence = Vec::new();
@@ -210,9 +206,9 @@ async fn invalid_handshake_closes_connection() {
 #[tokio::test]
 async fn certificates_are_read_again_when_they_change() {
     let (lab, authority) = (Lab::default(), Authority::new());
-    let running = lab.start().await;
     let files = authority.files("old.example", false);
-    let offered = encryption::enable(&running.server, &files).unwrap();
+    let running = start(&lab, &files).await;
+    let offered = running.server.encryption().unwrap().clone();
     let following = tokio::spawn(encryption::reload_on_change(offered, files.clone(), Duration::from_millis(20)));
     assert!(encrypted(&running, "a", authority.client(None)).await.is_err(), "the certificate is for another name");
     // Leave the files incomplete at first, as during a copy.
@@ -230,11 +226,11 @@ async fn certificates_are_read_again_when_they_change() {
 #[tokio::test]
 async fn invalid_key_file_does_not_block_plaintext_clients() {
     let (lab, authority) = (Lab::default(), Authority::new());
-    let running = lab.start().await;
     let good = authority.files("localhost", false);
     let files = TlsConfig { key: authority.file("other.pem", "no key"), ..good.clone() };
-    assert!(encryption::enable(&running.server, &TlsConfig { is_required: true, ..files.clone() }).is_err());
-    let offered = encryption::enable(&running.server, &files).unwrap();
+    assert!(encryption::for_clients(&TlsConfig { is_required: true, ..files.clone() }).is_err());
+    let running = start(&lab, &files).await;
+    let offered = running.server.encryption().unwrap().clone();
     running.client("in the clear").await;
     assert!(encrypted(&running, "a", authority.client(None)).await.is_err());
     let following = tokio::spawn(encryption::reload_on_change(offered, files.clone(), Duration::from_millis(20)));
@@ -251,9 +247,9 @@ async fn invalid_key_file_does_not_block_plaintext_clients() {
 #[tokio::test]
 async fn host_names_missing_from_certificate_are_reported_until_added() {
     let (lab, authority) = (Lab::default(), Authority::new());
-    let running = lab.start().await;
     let files = authority.files("nas.example", false);
-    let offered = encryption::enable(&running.server, &files).unwrap();
+    let running = start(&lab, &files).await;
+    let offered = running.server.encryption().unwrap().clone();
     let wrong = || encryption::examine(&files, &offered).wrong_names;
     assert!(encrypted(&running, "a", authority.client(None)).await.is_err());
     assert_eq!(wrong(), ["localhost"]);
@@ -264,14 +260,14 @@ async fn host_names_missing_from_certificate_are_reported_until_added() {
 #[tokio::test]
 async fn node_starts_with_expired_certificate() {
     let (lab, authority) = (Lab::default(), Authority::new());
-    let (running, (certificate, key)) = (lab.start().await, authority.issue("localhost", true));
+    let (certificate, key) = authority.issue("localhost", true);
     let files = TlsConfig {
         is_required: false,
         certificate: authority.file("over.pem", &pem("CERTIFICATE", &certificate)),
         key: authority.file("over-key.pem", &pem("PRIVATE KEY", &key.serialize_der())),
         clients: None,
     };
-    let offered = encryption::enable(&running.server, &files).unwrap();
+    let (running, offered) = (start(&lab, &files).await, encryption::for_clients(&files).unwrap());
     let validity = encryption::examine(&files, &offered).life.unwrap();
     assert_eq!((validity.begins.as_secs(), validity.expiry_date().as_str()), (157_766_400, "2020-01-02"));
     assert!(encrypted(&running, "a", authority.client(None)).await.is_err());
@@ -300,4 +296,9 @@ fn invalid_tls_files_are_reported_with_cause() {
         let error = encryption::read(&files).expect_err(named);
         assert!(format!("{error:#}").contains(named), "{named}: {error:#}");
     }
+}
+
+async fn start(lab: &Lab, files: &TlsConfig) -> Running {
+    let encryption = Some(encryption::for_clients(files).unwrap());
+    lab.start_secure(|_| Security { encryption, ..Security::default() }).await
 }

@@ -26,7 +26,11 @@ use forebay_cache::{
     },
 };
 use forebay_config::CacheSettings;
-use forebay_exports::source::{Source, connections::ClientIdentity, network::RemoteSources};
+use forebay_exports::source::{
+    Source,
+    connections::ClientIdentity,
+    network::{RemoteSources, Storage},
+};
 use forebay_sources::{
     budget::{Budget, BudgetMode},
     local::{LocalOptions, LocalSource},
@@ -71,9 +75,10 @@ impl Node {
         let services = Services {
             server: running.server.clone(),
             health: Arc::default(),
-            network: Arc::new(
-                RemoteSources::start(&[], &settings, ClientIdentity::new("test".into()), None).await.unwrap(),
-            ),
+            network: Arc::new(RemoteSources::new(
+                Storage::open(&[], &settings, ClientIdentity::new("test".into())).await.unwrap(),
+                None,
+            )),
             exports: None,
             configured: Arc::new(["/data=nfs://filer/data,ro".parse().unwrap()]),
             cluster: None,

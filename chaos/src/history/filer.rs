@@ -16,7 +16,6 @@ use forebay_meta::{MetadataStore, state::Identity};
 use forebay_server::{
     files::{Export, ExportOptions, Squash},
     front::listener,
-    metrics::NfsMetrics,
     server::{Server, ServerOptions},
 };
 use forebay_vfs::volume::Volume;
@@ -97,7 +96,8 @@ impl Filer {
         let (exports, store) = (Share::ALL.iter().zip(&self.volumes).map(export).collect(), self.store.clone());
         let start = async move {
             let options = ServerOptions { grace: Duration::from_secs(1), ..ServerOptions::default() };
-            let server = Arc::new(Server::start(exports, store, options, Arc::new(NfsMetrics::new())).await?);
+            let home = Server::begin_epoch(&store).await?;
+            let server = Server::standalone(exports, store, home, options, Default::default())?;
             let socket = listener::bind((Ipv4Addr::LOCALHOST, 0).into())?;
             let address = socket.local_addr()?;
             tokio::spawn(listener::serve(server.clone(), socket, shutdown.clone()));

@@ -303,18 +303,19 @@ impl Command {
     /// The feature that must be enabled before this command is written to the log.
     pub fn feature(&self) -> Option<Feature> {
         match self {
-            Self::RemoveHandles(_) => Some(Feature::HandleRemoval),
-            Self::SpendBudget(_) => Some(Feature::ClusterBudget),
-            Self::ChangeAddresses(_) => Some(Feature::FloatingAddresses),
-            Self::ChangeJob { .. } => Some(Feature::CacheJobs),
-            Self::LockFile { .. } | Self::IdentifyLocks(_) => Some(Feature::FileIdentities),
-            Self::SetMachine { .. } => Some(Feature::Generations),
-            Self::ChangeHost(_) => Some(Feature::Nfs3Locks),
-            Self::AnnounceDrain(_) => Some(Feature::AnnouncedDrains),
-            Self::SetHead { .. } => Some(Feature::Heads),
-            Self::AnnounceStop(_) => Some(Feature::Stops),
-            Self::SetStores { .. } => Some(Feature::RingTokens),
-            Self::SetRecovery(_) => Some(Feature::RecoveryRecord),
+            Self::RemoveHandles(_)
+            | Self::SpendBudget(_)
+            | Self::ChangeAddresses(_)
+            | Self::ChangeJob { .. }
+            | Self::LockFile { .. }
+            | Self::IdentifyLocks(_)
+            | Self::SetMachine { .. }
+            | Self::ChangeHost(_)
+            | Self::AnnounceDrain(_)
+            | Self::SetHead { .. }
+            | Self::AnnounceStop(_)
+            | Self::SetStores { .. }
+            | Self::SetRecovery(_) => Some(Feature::Base),
             _ => None,
         }
     }

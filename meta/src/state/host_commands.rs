@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use super::{
-    ByteRangeLock, CLIENTS_MAX, Changes, Feature, FileKey, Host, HostCall, HostChange, HostName, Hosts, NodeId, Range,
-    Reply, Sighting, State, StateOwner, granted, is_host_id,
+    ByteRangeLock, CLIENTS_MAX, Changes, FileKey, Host, HostCall, HostChange, HostName, Hosts, NodeId, Range, Reply,
+    Sighting, State, StateOwner, granted, is_host_id,
 };
 
 /// The calls that are remembered for each host: those that began its last two connections.
@@ -58,7 +58,7 @@ impl State {
                 if let Err(why) = self.check_continuity(file.0, &lock, *is_reclaim, changes) {
                     return Reply::Refused(why.into());
                 }
-                let is_new_wait = *waits && self.supports(Feature::LockRules) && !self.locks.is_queued(file.0, &lock);
+                let is_new_wait = *waits && self.has_lock_rules() && !self.locks.is_queued(file.0, &lock);
                 if is_new_wait && self.locks.closes_cycle(*file, &lock, self.now_ms) {
                     return Reply::Refused(DEADLOCK.into());
                 }
@@ -222,7 +222,7 @@ impl State {
     /// Handles the state number of a LOCK. Linux changes it without a reboot when a container starts its own monitor. The
     /// record therefore keeps the number of the host's oldest state, which a late SM_NOTIFY must still end.
     fn take_nsm_state(&mut self, id: u64, nsm_state: u32, changes: &mut Changes) {
-        if self.supports(Feature::LockRules) {
+        if self.has_lock_rules() {
             if !self.has_host_state(id) {
                 self.set_nsm_state(id, nsm_state, changes);
             }
@@ -243,7 +243,7 @@ impl State {
 
     /// `is_current`: the sighting concerns the locks that the host has now.
     fn sight_host(&mut self, id: u64, is_current: bool, sighting: Sighting, changes: &mut Changes) {
-        let (now_ms, has_rules) = (self.now_ms, self.supports(Feature::LockRules));
+        let (now_ms, has_rules) = (self.now_ms, self.has_lock_rules());
         let port = self.hosts().host(id).filter(|host| host.is_reachable).and_then(|host| host.port);
         let is_other_manager = port.is_some_and(|port| match sighting {
             Sighting::Answered(answered) => answered != port,

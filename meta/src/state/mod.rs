@@ -11,6 +11,7 @@ mod budgets;
 mod changes;
 mod clients;
 mod command;
+mod earlier_releases;
 mod fsids;
 pub(crate) mod heads;
 mod host_commands;
@@ -61,7 +62,7 @@ pub use tables::{
     EXPORT_ROWS_MAX, EXPORTS_MAX, ExportRecord, Exports, HANDLES_MAX, HandleKey, PINS_MAX, Pins, SECRETS_MAX,
     SOURCE_HANDLE_MAX, Secrets, is_inside,
 };
-pub use version::{FIRST_VERSION, Feature, LATEST_VERSION};
+pub use version::{BASE_VERSION, Feature, LATEST_VERSION};
 
 /// The cluster's identity. It is set once and never changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -118,7 +119,7 @@ impl State {
                 self.tick(*now_ms, changes);
                 self.nodes.renew(nodes, self.now_ms, changes);
                 // Weights that change at about the same time then share a ring.
-                if self.supports(Feature::StoreWeights) {
+                if self.follows_weights() {
                     self.nodes.update_ring(self.now_ms, changes);
                 }
                 Reply::Done
@@ -128,7 +129,7 @@ impl State {
                 Reply::Done
             }
             Command::PutExport { name, record } => {
-                let may_nest = self.supports(Feature::Discovery);
+                let may_nest = self.nests_exports();
                 done(self.exports.put(name, record, may_nest, changes))
             }
             Command::RemoveExport { name } => found(self.exports.remove(name, changes)),
@@ -142,7 +143,7 @@ impl State {
             Command::PutSecret { name, secret } => done(self.secrets.put(name, secret, changes)),
             Command::RemoveSecret { name } => found(self.secrets.remove(name, changes)),
             Command::AdmitNode { key } => {
-                if self.supports(Feature::NodeKeyRemoval) {
+                if self.removes_node_keys() {
                     self.nodes.remove_old_keys(changes);
                 }
                 self.nodes.admit(key, changes).map_or_else(|why| Reply::Refused(why.into()), Reply::Node)
@@ -482,7 +483,7 @@ impl State {
                 }
             },
             tables::HANDLE_REMOVALS => self.exports.handle_removals = decode_row(Table::Facts, value)?,
-            version::UPGRADE_EPOCH => self.nodes.upgrade_epoch = Some(decode_row(Table::Facts, value)?),
+            earlier_releases::UPGRADE_EPOCH => self.nodes.upgrade_epoch = Some(decode_row(Table::Facts, value)?),
             recovery::RECOVERY => self.exports.recovery = decode_row(Table::Facts, value)?,
             budget if budget.starts_with(budgets::BUDGET) => self.exports.budgets.load(key, value)?,
             row if row.starts_with(addresses::FLOATING) => self.nodes.floating.load(value)?,

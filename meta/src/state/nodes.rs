@@ -362,7 +362,7 @@ impl Nodes {
             changes.put(Table::Facts, super::version::VERSION, version);
         }
         if let Some(epoch) = &self.upgrade_epoch {
-            changes.put(Table::Facts, super::version::UPGRADE_EPOCH, epoch);
+            changes.put(Table::Facts, super::earlier_releases::UPGRADE_EPOCH, epoch);
         }
         if self.ring.epoch > 0 {
             changes.put(Table::Rings, number_key(0), &self.previous);
@@ -409,10 +409,5 @@ impl Nodes {
     /// The number from which a node's points in the ring derive.
     pub fn ring_token(&self, node: NodeId) -> u64 {
         self.ring_tokens.of(node)
-    }
-
-    /// Whether a node's latest process may have started at a cluster version before 4.
-    pub fn predates_upgrade(&self, node: NodeId) -> bool {
-        self.node(node).zip(self.upgrade_epoch).is_none_or(|(node, epoch)| node.epoch <= epoch)
     }
 }

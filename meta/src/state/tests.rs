@@ -606,7 +606,7 @@ fn validate(state: &State) {
     let names: Vec<&str> = state.exports.iter().map(|(name, _)| name).collect();
     for pair in [("/", "/a"), ("/", "/a/b"), ("/", "/ab"), ("/a", "/a/b")] {
         let is_nested = names.contains(&pair.0) && names.contains(&pair.1);
-        assert!(!is_nested || state.supports(Feature::Discovery), "{names:?} are nested");
+        assert!(!is_nested || state.nests_exports(), "{names:?} are nested");
     }
     let ring = state.nodes.ring();
     let serving = state.nodes.iter().filter(|(_, node)| node.state == NodeState::Serving);

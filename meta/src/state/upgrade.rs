@@ -2,7 +2,8 @@
 
 use super::{
     Changes, NodeId, NodeState, Reply, State, Table,
-    version::{FIRST_VERSION, Feature, UPGRADE_EPOCH, VERSION},
+    earlier_releases::FIRST_VERSION,
+    version::{Feature, VERSION},
 };
 
 impl State {
@@ -29,15 +30,14 @@ impl State {
         }
         self.set_version(version);
         changes.put(Table::Facts, VERSION, &version);
-        if self.supports(Feature::RingTokens) {
-            self.nodes.fix_ring_tokens(self.now_ms, changes);
-            changes.put(Table::Facts, UPGRADE_EPOCH, self.nodes.upgrade_epoch.get_or_insert(self.epoch));
+        if self.supports(Feature::Base) {
+            self.migrate_to_base(changes);
         }
         Reply::Done
     }
 
     pub(super) fn set_version(&mut self, version: u32) {
         self.nodes.version = Some(version);
-        self.locks.has_reservations = self.supports(Feature::LockRules);
+        self.locks.has_reservations = self.has_lock_rules();
     }
 }

@@ -33,7 +33,7 @@ fn finalisation_is_refused_if_an_unchecked_process_runs() {
     let checked = vec![start(&mut state, 1), start(&mut state, 2)];
     let restarted = start(&mut state, 2);
     assert!(matches!(finalize(&mut state, checked.clone()), Reply::Refused(_)));
-    assert!(!state.supports(Feature::HandleRemoval));
+    assert!(!state.removes_node_keys());
     assert_eq!(finalize(&mut state, vec![checked[0], restarted]), Reply::Done);
     assert_eq!(reloaded(&state).cluster_version(), 2);
 }

@@ -70,12 +70,7 @@ pub(super) fn add_problems(admin: &Admin, findings: &mut Vec<Finding>) {
     if !unserved.is_empty() {
         let (named, others) = unserved.split_at(SHOWN.min(unserved.len()));
         let others = if others.is_empty() { String::new() } else { format!(" and {} more addresses", others.len()) };
-        let advice = if admin.server.plane.read(|state| state.supports(forebay_meta::state::Feature::FloatingAddresses))
-        {
-            "Start a node whose Ethernet interface is up and in the subnet of these addresses, or correct --floating-addresses."
-        } else {
-            "Floating addresses are disabled until `forebay upgrade finalize`."
-        };
+        let advice = "Start a node whose Ethernet interface is up and in the subnet of these addresses, or correct --floating-addresses.";
         let why = format!("no node holds {}{others}", named.join(", "));
         add_finding(findings, Severity::Critical, "address-unserved", why, advice);
     }

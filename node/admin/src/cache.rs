@@ -26,7 +26,6 @@ use forebay_cache::{
     },
 };
 use forebay_exports::source::Source;
-use forebay_meta::state::Feature;
 use forebay_proto::{
     rpc,
     xdr::{List, Opaque},
@@ -298,10 +297,6 @@ impl JobContext {
 
     fn resolve(&self, verb: Verb, task: &Task) -> Result<Vec<ResolvedPath>, Refusal> {
         let tree = self.admin.server.namespace.tree();
-        let is_supported = || self.admin.server.plane.read(|state| state.supports(Feature::CommandUsers));
-        if task.uid.or(task.gid).is_some() && self.admin.cluster.is_some() && !is_supported() {
-            return Err(Refusal(StatusCode::CONFLICT, "uid and gid need `forebay upgrade finalize`".into()));
-        }
         let user = (task.uid.unwrap_or(0), task.gid.unwrap_or(0));
         let paths = task.request.paths.iter().map(|path| resolve(tree.exports(), path, user));
         let paths = paths.collect::<Result<Vec<_>, _>>()?;

@@ -12,12 +12,11 @@ use axum::{
 };
 use futures_util::{StreamExt as _, stream};
 use serde::Deserialize;
-use tokio::sync::mpsc;
 
 use super::{
-    cache::{Line, PATHS_MAX, Pass, Refusal, Report, Task, Verb, check_path, respond},
-    cluster_jobs::{self, ClusterLine, ExtraLine},
-    jobs::{self, pins},
+    cache::{Line, PATHS_MAX, Refusal, Report, Task, Verb, check_path, respond},
+    cluster_jobs::{self, ExtraLine},
+    jobs::pins,
     query::Queries,
     refresh,
 };
@@ -104,12 +103,6 @@ async fn start(
     if scope == Scope::Node {
         return queries.jobs.respond(verb, task);
     }
-    // Nodes of earlier releases cannot take their part in fetching.
-    if task.pins_or_fetches(verb) && !jobs::are_enabled(admin) {
-        let lines = queries.jobs.start(verb, task.clone(), Pass::default())?;
-        let text = "until `forebay upgrade finalize`, a pin is on this node only and is not listed";
-        return Ok(if task.pins(verb) { respond(&task, after_warning(text, lines)) } else { respond(&task, lines) });
-    }
     if matches!(verb, Verb::Unpin | Verb::Evict) {
         task.selection(verb)?;
         if let Err(refusal) = queries.jobs.validate(verb, &task) {
@@ -125,17 +118,4 @@ async fn start(
         lines = pins::record(admin.clone(), &task, lines);
     }
     Ok(respond(&task, lines))
-}
-
-fn after_warning(text: &'static str, mut lines: mpsc::Receiver<Line>) -> mpsc::Receiver<ClusterLine> {
-    let (output, receiver) = mpsc::channel(1);
-    tokio::spawn(async move {
-        let mut next = Some(ClusterLine::Extra(ExtraLine::Warning { text: text.into() }));
-        while let Some(line) = next
-            && output.send(line).await.is_ok()
-        {
-            next = lines.recv().await.map(ClusterLine::Own);
-        }
-    });
-    receiver
 }

@@ -9,7 +9,6 @@ use axum::{
     http::{HeaderMap, StatusCode},
     routing::{get, post},
 };
-use forebay_assembly::version::check_options;
 use forebay_config::{ExportSettings, changed_options, refuse_local};
 use forebay_exports::{Applied, Exports, table};
 use forebay_meta::{
@@ -278,7 +277,6 @@ async fn record_to_add(exports: &Exports, change: &Change) -> Result<(String, Ex
         let reason = format!("export {} already exists; use `forebay export set` to change its options", change.name);
         return Err(conflict(reason));
     }
-    check_options(exports.metadata(), &config).map_err(conflict)?;
     Ok((config.key(), config.to_record()))
 }
 
@@ -296,7 +294,6 @@ async fn record_to_set(exports: &Exports, change: &Change) -> Result<(ExportReco
         if change.reset { change.options.clone() } else { changed_options(&existing.options, &change.options) };
     let config = ExportSettings::of_record(&change.name, &ExportRecord { options, source: existing.source });
     let config = config.map_err(|error| Refusal(StatusCode::BAD_REQUEST, error.0))?;
-    check_options(exports.metadata(), &config).map_err(conflict)?;
     if config.key() != change.name {
         return Err(conflict("discover= cannot be changed; use `forebay export rm`, then `forebay export add`"));
     }

@@ -31,7 +31,6 @@ const REMOVABLE_AFTER_MS: u64 = 16 * 60_000;
 pub struct Identity {
     pub host: String,
     pub version: String,
-    /// Empty for release 0.1.0.
     pub commit: String,
     pub uptime_seconds: u64,
     pub clients: usize,

@@ -5,11 +5,9 @@ use axum::{
     extract::State,
     http::{HeaderMap, StatusCode},
 };
-use forebay_assembly::version::VersionRequest;
-use forebay_cluster::rpc;
 use forebay_meta::{
     Command, Reply,
-    state::{FIRST_VERSION, LATEST_VERSION, NodeId},
+    state::{LATEST_VERSION, NodeId},
 };
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
@@ -63,12 +61,9 @@ async fn collect(admin: &Admin) -> UpgradeStatus {
         }
     }
     let query = async |(node, epoch): (NodeId, u32)| {
-        let supports = match admin.cluster.as_ref().filter(|_| node != me.node) {
+        let supports = match &admin.cluster {
             None => Some(LATEST_VERSION),
-            Some(cluster) => match rpc::call(&*cluster.control, node, &VersionRequest).await {
-                Ok(version) => Some(version),
-                Err(error) => error.is_unknown_topic().then_some(FIRST_VERSION),
-            },
+            Some(cluster) => cluster.version_of(node).await.ok(),
         };
         NodeVersion { node: node.0, epoch, supports }
     };

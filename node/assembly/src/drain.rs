@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use forebay_cache::handoff;
 use forebay_cluster::membership::Cluster;
 use forebay_config::Rebalance;
 use futures_util::future::BoxFuture;
@@ -51,9 +50,11 @@ impl Node {
         if let Some(fleet) = fleet {
             fleet.mark_draining();
         }
-        let returns = self.services.has_persistent_disks == Some(true) && !departure.is_for_good;
-        let is_stop = returns && cluster.as_ref().is_some_and(|cluster| cluster.declare_stop());
+        let is_stop = self.services.has_persistent_disks == Some(true) && !departure.is_for_good;
         if let Some(cluster) = cluster {
+            if is_stop {
+                cluster.declare_stop();
+            }
             self.withdraw(cluster, departure, deadline).await;
         }
         self.stop_listening.cancel();
@@ -101,7 +102,7 @@ impl Node {
             server.begin_redirects();
         }
         // A Spot notice leaves too little time to wait for the clients and the load balancer.
-        let moving = transfers.clone().filter(|_| departure.is_for_good);
+        let moving = transfers.clone().filter(|it| departure.is_for_good && it.has_store());
         let _moving = moving.map(|it| AbortOnDropHandle::new(tokio::spawn(async move { it.move_out().await })));
         if let Some(floating) = &self.floating {
             floating.until_handed_over(deadline).await;
@@ -109,7 +110,7 @@ impl Node {
         migrate_clients(server, health, fleet.as_ref(), deadline).await;
         // The clients have moved, but a peer may still query a session that was here. Keep responding until the peers
         // know that this node has left.
-        let (Some(coherence), Some(cache)) = (network.coherence(), network.cache()) else { return };
+        let (Some(coherence), Some(transfers)) = (network.coherence(), transfers) else { return };
         let leaving = cluster.leave(coherence.ring_epochs());
         if timeout_at(extended(deadline), leaving).await.is_err() {
             tracing::warn!("the drain has timed out while the quorum may still need this node");
@@ -118,17 +119,10 @@ impl Node {
             // No file has an owner, so mutations would only wait for their timeout.
             return coherence.close();
         }
-        if transfers.is_some() && !departure.is_for_good {
+        if transfers.has_store() && !departure.is_for_good {
             return tracing::info!("the NVMe store stays for a restart; `forebay drain` would move its data");
         }
-        let hand_off = async {
-            let is_moved = if let Some(transfers) = transfers { transfers.move_out().await } else { false };
-            // Nodes of an earlier release take only what is in RAM.
-            if !is_moved {
-                handoff::hand_off(cluster, coherence, cache).await;
-            }
-            if is_moved || transfers.is_none() { Ok(()) } else { Err("found no node to take the data") }
-        };
+        let hand_off = async { transfers.move_out().await.then_some(()).ok_or("found no node to take the data") };
         let outcome = tokio::select! {
             outcome = cluster.while_draining(hand_off) => {
                 outcome.unwrap_or(Err("is impossible in quarantine"))
@@ -137,7 +131,7 @@ impl Node {
             () = tokio::time::sleep_until(deadline) => Err("timed out"),
         };
         let Err(outcome) = outcome else { return tracing::info!("cache handoff complete") };
-        let progress = transfers.as_ref().and_then(|it| it.progress()).unwrap_or_default();
+        let progress = transfers.progress().unwrap_or_default();
         let (done_bytes, bytes) = (progress.done_bytes, progress.bytes);
         tracing::warn!(done_bytes, bytes, "cache handoff {outcome}; peers will fetch the rest from the source");
         if bytes > done_bytes {

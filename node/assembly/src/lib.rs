@@ -16,7 +16,6 @@ mod portmapper;
 mod predecessor;
 mod storage;
 mod tasks;
-pub mod version;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -29,7 +28,7 @@ use forebay_cluster::{
 use forebay_config::{ExportSettings, Rebalance, Settings, TlsConfig};
 use forebay_exports::{Exports, backups::BackupExports, source::network::RemoteSources};
 use forebay_meta::MetadataStore;
-use forebay_recovery::{Recovery, Request, Restart, backup::scheduler::BackupScheduler};
+use forebay_recovery::{Contacts, Recovery, Request, Restart, backup::scheduler::BackupScheduler};
 use forebay_server::{front::listener, server::Server};
 use forebay_telemetry::trace::export::Exporter;
 use futures_util::future::BoxFuture;
@@ -60,7 +59,7 @@ pub struct Services {
     pub recovery: Option<Arc<Recovery>>,
     /// See [`Settings::has_persistent_disks`].
     pub has_persistent_disks: Option<bool>,
-    /// Set on a cluster node with an NVMe store.
+    /// Set on a cluster node.
     pub transfers: Option<Arc<Transfers>>,
     /// `None` without a recovery key.
     pub backup: Option<Arc<BackupScheduler>>,
@@ -127,11 +126,10 @@ async fn open_and_assemble(
     };
     let exports = BackupExports::new(&settings, storage::without_cache(&settings, &around.platform).await?);
     let (home, places) = ((cluster.name.clone(), settings.data_dir.clone()), exports.places(&settings));
-    let recovery =
-        Recovery::new(home, settings.backup.key.clone(), (places, exports.clone()), settings.grace, requests);
     let seeds = membership::seeds(&cluster, &around);
     let inquiry = Inquiry::new(&cluster, around.platform.join_transport(), seeds.clone());
-    recovery.set_contacts(&cluster, inquiry);
+    let (key, contacts) = (settings.backup.key.clone(), Contacts::new(&cluster, inquiry));
+    let recovery = Recovery::new(home, key, (places, exports.clone()), settings.grace, contacts, requests);
     Box::pin(recovery.settle(status)).await?;
     status.send_replace("waiting for a quorum of the cluster".into());
     let joining = Box::pin(membership::join((cluster, seeds), &settings, &around, &recovery));
@@ -167,30 +165,27 @@ async fn assemble(
     metadata.read(|state| {
         settings.exports.iter_mut().for_each(|export| forebay_exports::sources::keep_spelling(export, state))
     });
-    let network = storage::open(&settings, platform, &identity, cluster.as_deref()).await?;
-    let (server, transfers, exports) = match &cluster {
+    let storage = storage::open(&settings, platform, &identity, cluster.as_deref()).await?;
+    let (server, network, transfers, exports) = match &cluster {
         None => {
+            let network = Arc::new(RemoteSources::new(storage, None));
             let server = nfs_server::start_standalone(&settings, metadata, &network).await?;
-            (server.clone(), None, Exports::standalone(&settings.exports, server, network.clone()))
+            (server.clone(), network.clone(), None, Exports::standalone(&settings.exports, server, network))
         }
         Some(cluster) => {
-            let server = nfs_server::start_in_cluster(&settings, cluster, &network)?;
+            let (server, network) =
+                nfs_server::start_in_cluster(&settings, cluster, storage, platform.chunk_peers(cluster))?;
             let transfers = storage::serve_peers(cluster, &**platform, &network);
-            if let Some((fleet, transfers)) = fleet.clone().zip(transfers.clone()) {
+            if let Some((fleet, transfers)) = fleet.clone().zip(transfers.clone().filter(|it| it.has_store())) {
                 cluster.run(storage::copy_out_when_at_risk(fleet, transfers));
             }
             let exports = Exports::start(cluster, server.clone(), network.clone());
             if let Some(coherence) = network.coherence() {
                 exports.withdraw_write_delegations(cluster, coherence).await?;
             }
-            (server, transfers, exports)
+            (server, network, transfers, exports)
         }
     };
-    server.set_id_map(network.id_map().clone());
-    if settings.has_no_balancer {
-        server.declare_no_balancer();
-    }
-    server.traffic.set_limits(settings.client_limits);
     let me = cluster.as_ref().map_or(0, |cluster| cluster.me.0);
     let tracing = settings.trace.as_ref().map(|trace| Exporter::start(trace, &identity.cluster, me)).transpose()?;
     let socket = platform.listen(settings.listen).map_err(|error| {
@@ -207,7 +202,8 @@ async fn assemble(
         fleet.monitor(MonitoredNode { health, server, network, cluster: cluster.clone() });
     }
     if let Some(cluster) = &cluster {
-        membership::record_cache(cluster, &settings, &network).await;
+        let bytes = network.cache().map_or(0, |cache| cache.stats().nvme.capacity).max(settings.cache.ram);
+        cluster.record_cache(bytes, network.store_ids()).await;
         cluster.serve();
     }
     let services = Services {

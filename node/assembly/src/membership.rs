@@ -1,6 +1,6 @@
 //! Joins the cluster at start-up, and takes the exports from its metadata store.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use anyhow::Context as _;
 use forebay_cluster::{
@@ -9,14 +9,10 @@ use forebay_cluster::{
     options::ClusterConfig,
 };
 use forebay_config::{ExportSettings, Settings};
-use forebay_exports::source::network::RemoteSources;
 use forebay_meta::{Command, Reply, state::Identity};
 use forebay_recovery::Recovery;
 
-use crate::{Surroundings, version};
-
-/// How often a node checks whether the upgrade of its cluster has been finalised.
-const FINALISED_POLL: Duration = Duration::from_secs(1);
+use crate::Surroundings;
 
 /// The identity of a new cluster or standalone node.
 pub(super) fn identity(id: uuid::Uuid) -> Identity {
@@ -48,28 +44,7 @@ pub(super) async fn join(
     if let (Err(_), Some(search)) = (&joined, recovery.joining.search.get()) {
         search.metadata.close().await;
     }
-    let cluster = joined?;
-    version::advertise(&cluster);
-    Ok(cluster)
-}
-
-/// Bases the node's weight and its points in the ring on the stores that it has opened: now, or once the upgrade is
-/// finalised.
-pub(super) async fn record_cache(cluster: &Arc<Cluster>, settings: &Settings, network: &RemoteSources) {
-    let bytes = network.cache().map_or(0, |cache| cache.stats().nvme.capacity).max(settings.cache.ram);
-    let stores = network.store_ids();
-    let member = cluster.clone();
-    let record = move || {
-        let (member, stores) = (member.clone(), stores.clone());
-        async move { member.set_cache_bytes(bytes).await && member.set_stores(stores).await }
-    };
-    if !record().await {
-        cluster.run(async move {
-            while !record().await {
-                tokio::time::sleep(FINALISED_POLL).await;
-            }
-        });
-    }
+    joined
 }
 
 /// Replaces the configured exports with the cluster's. If the cluster has none, proposes the configured ones first.
@@ -77,7 +52,6 @@ pub(super) async fn with_cluster_exports(cluster: &Cluster, settings: Settings) 
     let read = || cluster.plane.read_linearizable(|state| state.exports.iter().next().is_none());
     if read().await.context("cannot read the exports from the metadata store")? {
         for export in &settings.exports {
-            version::check_options(&cluster.plane, export).map_err(anyhow::Error::msg)?;
             let command = Command::PutExport { name: export.key(), record: export.to_record() };
             if let Reply::Refused(reason) = cluster.plane.propose(command).await? {
                 tracing::warn!(export = %export.name, reason, "the cluster rejected this node's configured export");

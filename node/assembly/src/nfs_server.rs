@@ -2,17 +2,20 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
+use forebay_cache::ChunkPeers;
 use forebay_cluster::{
+    control::ThisNode,
     membership::Cluster,
     options::{ClientAddress, Failover},
 };
+use forebay_coherence::coherence::Coherence;
 use forebay_config::{Settings, encryption, kerberos, memory_limit};
-use forebay_exports::source::network::RemoteSources;
-use forebay_meta::{MetadataStore, state::Home};
+use forebay_exports::source::network::{ClusterServices, RemoteSources, Storage};
+use forebay_idmap::IdMap;
+use forebay_meta::MetadataStore;
 use forebay_server::{
-    metrics::NfsMetrics,
-    ops::recalls::ServerDelegationHost,
-    server::{Server, ServerOptions},
+    ClusterParts, memory_budget,
+    server::{Security, Server, ServerOptions},
 };
 
 /// Builds the server of a standalone node, with the configured exports.
@@ -27,30 +30,31 @@ pub(super) async fn start_standalone(
         let access = if export.options.read_only { "ro" } else { "rw" };
         tracing::info!(name = %export.name, source = %export.url, access, "serving export");
     }
-    let server = Server::start(opened, metadata, options(settings), Arc::new(NfsMetrics::new())).await?;
-    server.size_memory(settings.cache.ram, memory_limit::own_memory_limit());
-    enable_security(&server, settings)?;
-    Ok(Arc::new(server))
+    let home = Server::begin_epoch(&metadata).await?;
+    let security = security(settings, network.id_map(), home.epoch, None)?;
+    Ok(Server::standalone(opened, metadata, home, options(settings), security)?)
 }
 
-/// Builds the server of a cluster node. It has no exports until [`forebay_exports::Exports`] applies the cluster's.
+/// Builds the server of a cluster node, and its sources. It has no exports until [`forebay_exports::Exports`] applies the
+/// cluster's.
 pub(super) fn start_in_cluster(
     settings: &Settings,
     cluster: &Cluster,
-    network: &Arc<RemoteSources>,
-) -> anyhow::Result<Arc<Server>> {
-    let coherence = network.coherence().expect("the storage of a cluster node runs the coherence protocol");
-    let home = Home { node: cluster.me, epoch: cluster.epoch };
-    let metrics = Arc::new(NfsMetrics::new());
-    let server = Server::start_at(Vec::new(), cluster.plane.clone(), options(settings), metrics, home)?;
-    server.size_memory(settings.cache.ram, memory_limit::own_memory_limit());
-    enable_security(&server, settings)?;
+    storage: Storage,
+    chunks: Arc<dyn ChunkPeers>,
+) -> anyhow::Result<(Arc<Server>, Arc<RemoteSources>)> {
+    let security = security(settings, &storage.client.ids, cluster.epoch, Some(cluster))?;
     let clients = settings.cluster.as_ref().and_then(|cluster| cluster.clients);
-    let address = clients.and_then(|clients| client_address(clients, cluster, settings.listen));
-    let links = encryption::links(cluster);
-    let server = server.into_cluster_node(cluster, network.clone(), coherence.clone(), links, address);
-    coherence.set_delegation_host(Arc::new(ServerDelegationHost(Arc::downgrade(&server))));
-    Ok(server)
+    let client_address = clients.and_then(|clients| client_address(clients, cluster, settings.listen));
+    let mut network = None;
+    let server = Server::in_cluster(cluster, Vec::new(), options(settings), security, |host| {
+        let coherence = Coherence::begin(cluster, host);
+        let services = ClusterServices { me: cluster.me, coherence: coherence.clone(), chunks };
+        let sources = network.insert(Arc::new(RemoteSources::new(storage, Some(services)))).clone();
+        ClusterParts { sources, registry: coherence, links: encryption::links(cluster), client_address }
+    })?;
+    cluster.run(server.clone().fence_failed_nodes());
+    Ok((server, network.expect("a server is built with its parts")))
 }
 
 fn options(settings: &Settings) -> ServerOptions {
@@ -61,19 +65,19 @@ fn options(settings: &Settings) -> ServerOptions {
         failover: settings.cluster.as_ref().map_or(Failover::default(), |cluster| cluster.failover),
         nfs3: settings.nfs3,
         delegations: settings.delegations,
+        has_no_balancer: settings.has_no_balancer,
+        client_limits: settings.client_limits,
+        memory_bytes: memory_budget(settings.cache.ram, memory_limit::own_memory_limit()),
         ..ServerOptions::default()
     }
 }
 
-/// Enables TLS and Kerberos for clients, where configured.
-fn enable_security(server: &Server, settings: &Settings) -> anyhow::Result<()> {
-    if let Some(tls) = &settings.tls {
-        encryption::enable(server, tls)?;
-    }
-    if let Some(keytab) = &settings.keytab {
-        kerberos::enable(server, keytab)?;
-    }
-    Ok(())
+fn security(settings: &Settings, ids: &Arc<IdMap>, epoch: u32, peers: Option<&ThisNode>) -> anyhow::Result<Security> {
+    Ok(Security {
+        ids: ids.clone(),
+        encryption: settings.tls.as_ref().map(encryption::for_clients).transpose()?,
+        kerberos: settings.keytab.as_ref().map(|keytab| kerberos::for_clients(keytab, epoch, peers)).transpose()?,
+    })
 }
 
 /// The address at which clients reach this node directly, for pNFS.

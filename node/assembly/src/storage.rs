@@ -2,14 +2,13 @@
 
 use std::sync::Arc;
 
-use forebay_cache::{Transfers, handoff::HandoffReceiver};
+use forebay_cache::Transfers;
 use forebay_cluster::{control::ThisNode, membership::Cluster};
-use forebay_coherence::coherence::Coherence;
 use forebay_config::{Settings, encryption};
 use forebay_exports::source::{
     cluster_budget,
     connections::ClientIdentity,
-    network::{ClusterServices, RemoteSources},
+    network::{RemoteSources, Storage},
     restart::Succession,
 };
 use forebay_idmap::IdMap;
@@ -19,26 +18,20 @@ use crate::{Platform, fleet::Fleet};
 
 const RISK_POLL: std::time::Duration = std::time::Duration::from_secs(1);
 
-/// Opens the cache, and in a cluster starts the coherence protocol. Sources are connected when their exports are
-/// opened.
+/// Opens the cache. Sources are connected when their exports are opened.
 pub(super) async fn open(
     settings: &Settings,
     platform: &Arc<dyn Platform>,
     identity: &Identity,
     cluster: Option<&Cluster>,
-) -> anyhow::Result<Arc<RemoteSources>> {
-    let services = cluster.map(|cluster| ClusterServices {
-        me: cluster.me,
-        coherence: Coherence::begin(cluster),
-        chunks: platform.chunk_peers(cluster),
-    });
+) -> anyhow::Result<Storage> {
     let client = ClientIdentity {
         metadata: cluster.map(|cluster| cluster.plane.clone()),
         succession: cluster.is_none().then(|| Succession::read(&settings.data_dir)),
         ids: Arc::new(IdMap::new(settings.id_domain.clone())),
         ..client(identity.cluster.clone(), settings, platform)?
     };
-    Ok(Arc::new(RemoteSources::start(&settings.exports, &settings.cache, client, services).await?))
+    Ok(Storage::open(&settings.exports, &settings.cache, client).await?)
 }
 
 /// Connections to the sources for a node that is not a member yet, under a client owner that no other process has.
@@ -47,7 +40,7 @@ pub(super) async fn without_cache(
     platform: &Arc<dyn Platform>,
 ) -> anyhow::Result<Arc<RemoteSources>> {
     let client = client(format!("starting {}", uuid::Uuid::new_v4()), settings, platform)?;
-    Ok(Arc::new(RemoteSources::start(&[], &settings.cache, client, None).await?))
+    Ok(Arc::new(RemoteSources::new(Storage::open(&[], &settings.cache, client).await?, None)))
 }
 
 fn client(cluster: String, settings: &Settings, platform: &Arc<dyn Platform>) -> anyhow::Result<ClientIdentity> {
@@ -71,11 +64,11 @@ pub(super) fn serve_peers(
     }
     let (cache, coherence) = (network.cache()?, network.coherence()?);
     let peers = platform.chunk_peers(cluster);
-    HandoffReceiver::begin_with(cluster, peers.clone(), coherence.clone(), cache.clone());
     let transfers = Transfers::new(cache.clone(), peers, coherence.clone());
     transfers.handlers().into_iter().for_each(|(topic, handler)| cluster.register(topic, handler));
-    let copying = cache.has_store().then(|| transfers.clone())?;
-    cluster.run(async move { copying.keep_copies().await });
+    if let Some(copying) = cache.has_store().then(|| transfers.clone()) {
+        cluster.run(async move { copying.keep_copies().await });
+    }
     Some(transfers)
 }
 

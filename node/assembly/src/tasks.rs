@@ -68,7 +68,6 @@ impl BackgroundTasks {
             let server = server.clone();
             async move { server.watch_holds().await }
         });
-        tasks.spawn_until_stopped("the migration of locks", forebay_server::ops::lock::migrate(server.clone()));
         let floating_names = settings.floating_addresses.iter().map(ToString::to_string);
         let (monitored, names): (_, Vec<_>) =
             (server.clone(), settings.mount_names.iter().cloned().chain(floating_names).collect());

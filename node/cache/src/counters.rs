@@ -26,8 +26,6 @@ pub struct CachedCounters {
     pub source_bytes: Count,
     /// Bytes served from the cache to the clients of other nodes.
     pub peer_bytes: Count,
-    /// Always zero. Earlier releases counted data at both nodes that it passed.
-    pub passed_bytes: Count,
     /// Requests to peers that were abandoned because they took too long.
     pub hedged: Count,
     /// Chunks requested by read-ahead.
@@ -58,7 +56,6 @@ impl CachedCounters {
             nvme_bytes: read("nvme"),
             source_bytes: read("source"),
             peer_bytes: read("peer"),
-            passed_bytes: Count::new(metrics::Counter::noop()),
             hedged: count("forebay_peer_hedged_total"),
             ahead_chunks: count("forebay_readahead_chunks_total"),
             ahead_files: count("forebay_readahead_files_total"),
@@ -74,7 +71,6 @@ impl CachedCounters {
             nvme: self.nvme_bytes.sum(),
             peer: self.peer_bytes.sum(),
             source: self.source_bytes.sum(),
-            passed: self.passed_bytes.sum(),
             ..Tiers::default()
         }
     }

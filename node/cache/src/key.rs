@@ -1,4 +1,4 @@
-//! A compact representation of object keys.
+//! The keys of objects, and their compact representation.
 
 use std::{
     fmt,
@@ -6,6 +6,8 @@ use std::{
 };
 
 use forebay_meta::state::FileKey;
+use forebay_vfs::{ObjectId, SOURCE_HANDLE_MAX};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 /// A 96-bit object key in 12 bytes. Unlike a `u128`, it adds no padding to each slot of a table.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -40,6 +42,26 @@ impl From<Key> for u128 {
 impl fmt::Debug for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:024x}", u128::from(*self))
+    }
+}
+
+/// Derives the keys of a source's objects, which are equal on all nodes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ObjectKeys {
+    seed: u64,
+}
+
+impl ObjectKeys {
+    pub(crate) fn of_source(url: &str) -> Self {
+        Self { seed: xxh3_64(url.as_bytes()) }
+    }
+
+    pub(crate) fn of(self, id: &ObjectId) -> FileKey {
+        let mut bytes = [0_u8; 8 + SOURCE_HANDLE_MAX];
+        let handle = id.handle.as_bytes();
+        bytes[..8].copy_from_slice(&id.fsid.0.to_be_bytes());
+        bytes[8..8 + handle.len()].copy_from_slice(handle);
+        FileKey::of_digest(xxh3_128_with_seed(&bytes[..8 + handle.len()], self.seed))
     }
 }
 

@@ -68,12 +68,11 @@ use self::{
 };
 pub use self::{
     attributes::FileHorizons,
-    cluster::transport::{ChunkPeers, ChunkRequest, PeerFetch},
     cluster::{
         context::ClusterContext,
-        handoff,
         source::ClusterSource,
         transfer::{MoveProgress, Transfers},
+        transport::{ChunkPeers, ChunkRequest, PeerFetch},
     },
     dir_page::SILLY_RENAME_PREFIX,
     file::CachedFile,
@@ -140,7 +139,7 @@ impl CachedSource {
         let (remote, source) = (cluster.source.clone(), cluster.source.clone());
         let cached = Self::build((name, url), remote, cache, options, seed, Some(cluster));
         let export_cache: Arc<dyn forebay_coherence::coherence::ExportCache> = cached.clone();
-        source.serve(&export_cache);
+        source.coherence().register(source.name(), &export_cache);
         cached
     }
 
@@ -152,7 +151,6 @@ impl CachedSource {
         seed: u64,
         cluster: Option<ClusterContext>,
     ) -> Arc<Self> {
-        cluster.iter().for_each(|cluster| cluster.search_in(&cache));
         let ownership: Box<dyn ownership::Ownership> = match cluster.clone() {
             Some(cluster) => Box::new(cluster),
             None => Box::new(Standalone(remote.clone())),

@@ -108,9 +108,6 @@ pub(crate) trait Ownership: Send + Sync {
     /// The number of nodes that own objects.
     fn owners(&self) -> usize;
 
-    /// Whether all nodes know parts of chunks.
-    fn has_parts(&self) -> bool;
-
     /// The source itself. No node learns of the versions in its replies, which must therefore not reach a client.
     fn source(&self) -> &Arc<dyn RemoteSource>;
 
@@ -182,10 +179,6 @@ impl Ownership for Standalone {
 
     fn owners(&self) -> usize {
         1
-    }
-
-    fn has_parts(&self) -> bool {
-        true
     }
 
     fn source(&self) -> &Arc<dyn RemoteSource> {

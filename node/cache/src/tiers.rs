@@ -15,17 +15,14 @@ pub struct Tiers<T> {
     pub source: T,
     /// A local directory, which is not cached.
     pub local: T,
-    /// Not a tier: the data that a node of an earlier release has fetched for other nodes' readers, which count it
-    /// under `peer`. It is zero in sums over all nodes; see [`Tiers::settle`].
-    pub passed: T,
 }
 
 impl<T> Tiers<T> {
     /// Applies `f` to each value.
     pub fn map<U>(self, mut f: impl FnMut(T) -> U) -> Tiers<U> {
-        let Self { ram, nvme, peer, source, local, passed } = self;
-        let [ram, nvme, peer, source, local, passed] = [ram, nvme, peer, source, local, passed].map(&mut f);
-        Tiers { ram, nvme, peer, source, local, passed }
+        let Self { ram, nvme, peer, source, local } = self;
+        let [ram, nvme, peer, source, local] = [ram, nvme, peer, source, local].map(&mut f);
+        Tiers { ram, nvme, peer, source, local }
     }
 
     pub fn zip<U>(self, other: Tiers<U>) -> Tiers<(T, U)> {
@@ -35,7 +32,6 @@ impl<T> Tiers<T> {
             peer: (self.peer, other.peer),
             source: (self.source, other.source),
             local: (self.local, other.local),
-            passed: (self.passed, other.passed),
         }
     }
 
@@ -49,11 +45,6 @@ impl<T> Tiers<T> {
 impl Tiers<u64> {
     pub fn total(self) -> u64 {
         self.named().iter().map(|(_, value)| value).sum()
-    }
-
-    /// Corrects a sum over all nodes, so that data fetched for another node's reader counts once, under its origin.
-    pub fn settle(self) -> Self {
-        Self { peer: self.peer.saturating_sub(self.passed), passed: 0, ..self }
     }
 
     pub fn plus(self, other: Self) -> Self {

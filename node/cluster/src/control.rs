@@ -73,7 +73,7 @@ pub enum CallError {
 pub(crate) const UNKNOWN_TOPIC: &str = "nobody answers on this topic yet";
 
 impl CallError {
-    /// Whether the node was reached and has no handler for the topic: it runs an earlier release, or is starting.
+    /// Whether the node was reached and has no handler for the topic: it is starting, or runs the previous release.
     pub fn is_unknown_topic(&self) -> bool {
         matches!(self, Self::NotSent(reason) if reason.contains(UNKNOWN_TOPIC))
     }

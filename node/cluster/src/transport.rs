@@ -69,7 +69,7 @@ use schema::{
 
 /// The refusal of a join request. Released nodes send this text.
 pub const JOIN_REJECTED: &str = "join request rejected; check the join token";
-/// The ALPN name of HTTP/2 for Raft and heartbeats, which the lease threads serve. Earlier releases choose `h2` instead.
+/// The ALPN name of HTTP/2 for Raft and heartbeats, which the lease threads serve.
 const ALPN_LEASE: &[u8] = b"forebay-lease";
 const FRAME_MAX: usize = MESSAGE_MAX + 1024;
 /// TLS handshake timeout.
@@ -110,7 +110,7 @@ pub struct PeerAuth {
 }
 
 impl PeerAuth {
-    /// A connection without a certificate. Not part of the stable interface.
+    /// A connection without a certificate.
     pub fn anonymous(binding: [u8; BINDING_BYTES], address: SocketAddr) -> Self {
         Self { chain: None, binding, address }
     }

@@ -29,11 +29,14 @@ use forebay_cluster::{
     membership::Cluster,
     rpc::{self, Encoding, Rpc, Service},
 };
-use forebay_meta::state::{FileKey, NodeId, NodeState};
+use forebay_meta::{
+    MetadataStore,
+    state::{FileKey, NodeId, NodeState},
+};
 use forebay_percore::ReadMostly;
 use forebay_proto::cluster::{Ring as Placement, Stripe};
 use forebay_telemetry::panics::permanent;
-use forebay_vfs::{FileAttributes, ObjectId, SourceError};
+use forebay_vfs::{FileAttributes, ObjectId, SourceError, delegation::DelegationHost};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -128,7 +131,7 @@ pub struct Coherence {
     pub(super) me: NodeId,
     pub(super) control: Arc<dyn Control>,
     /// Has the ring tokens. Without it, they are the node IDs.
-    metadata: std::sync::OnceLock<forebay_meta::MetadataStore>,
+    metadata: Option<MetadataStore>,
     started: Instant,
     /// Read-locked by every client call.
     pub(super) inner: ReadMostly<Inner>,
@@ -181,7 +184,13 @@ impl Drop for PendingGrant {
 
 impl Coherence {
     /// Creates the state of node `me` with boot epoch `epoch`. It is idle until [`Coherence::run`] is called.
-    pub fn new(me: NodeId, epoch: u32, control: Arc<dyn Control>) -> Arc<Self> {
+    pub fn new(
+        me: NodeId,
+        epoch: u32,
+        control: Arc<dyn Control>,
+        metadata: Option<MetadataStore>,
+        host: Arc<dyn DelegationHost>,
+    ) -> Arc<Self> {
         let first_number = u64::from(epoch) << 32;
         let inner = Inner {
             owner: Owner::new(me, first_number, 0),
@@ -193,7 +202,7 @@ impl Coherence {
         Arc::new(Self {
             me,
             control,
-            metadata: Default::default(),
+            metadata,
             started: Instant::now(),
             inner: ReadMostly::with_shards_max(inner, LOCK_SHARDS_MAX),
             changed: Notify::new(),
@@ -201,7 +210,7 @@ impl Coherence {
             ring_epoch: watch::Sender::new(0),
             caches: RwLock::default(),
             invalidations: AtomicU64::new(0),
-            registry: Registry::new(first_number),
+            registry: Registry::new(first_number, host),
             repeated_reports: Arc::new(tokio::sync::Semaphore::new(REPEATED_REPORTS_MAX)),
             missed_expiries: Default::default(),
             stop: CancellationToken::new(),
@@ -209,9 +218,9 @@ impl Coherence {
     }
 
     /// Starts coherence for a node that has just joined the cluster. It stops when the membership ends.
-    pub fn begin(cluster: &Cluster) -> Arc<Self> {
-        let coherence = Self::new(cluster.me, cluster.epoch, cluster.control.clone());
-        coherence.metadata.get_or_init(|| cluster.plane.clone());
+    pub fn begin(cluster: &Cluster, host: Arc<dyn DelegationHost>) -> Arc<Self> {
+        let coherence =
+            Self::new(cluster.me, cluster.epoch, cluster.control.clone(), Some(cluster.plane.clone()), host);
         if cluster.is_first {
             coherence.mark_first_boot();
         }
@@ -595,7 +604,7 @@ impl Coherence {
         };
         // Building a large ring is slow, so do it outside the lock. Only this task changes rings.
         let token =
-            |node: NodeId| self.metadata.get().map_or(node.0, |it| it.read(|state| state.nodes.ring_token(node)));
+            |node: NodeId| self.metadata.as_ref().map_or(node.0, |it| it.read(|state| state.nodes.ring_token(node)));
         let new_rings = RingHistory::changes_since(epoch, &view, |record| RingHistory::build_with(record, token));
         let has_changed = !new_rings.is_empty();
         let mut inner = self.inner.write();

@@ -1,7 +1,7 @@
 //! The expiry of whole classes of cached metadata on all nodes, where the affected entries cannot be named.
 //!
 //! Unlike an invalidation, an expiry is not protected by leases. It is repeated for a node that does not respond, which
-//! meanwhile keeps to its attribute timeouts, as does a node of an earlier release.
+//! meanwhile keeps to its attribute timeouts.
 
 use std::{sync::Arc, time::Duration};
 

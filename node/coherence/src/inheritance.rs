@@ -1,5 +1,5 @@
-//! Messages about file versions that have the same data as an earlier one. All are best effort: if one is lost, or its
-//! receiver runs an earlier release, the data is fetched again.
+//! Messages about file versions that have the same data as an earlier one. All are best effort: if one is lost, the
+//! data is fetched again.
 
 use std::{sync::Arc, time::Duration};
 

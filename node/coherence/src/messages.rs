@@ -146,9 +146,6 @@ pub enum Response {
     Pulled(bool),
 }
 
-/// The names of release 0.1.0.
-pub use self::{AttributeGrant as Sight, LookupReply as Glance, Validity as Standing};
-
 /// An object's attributes from its file owner, with their validity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttributeGrant {

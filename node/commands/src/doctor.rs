@@ -63,7 +63,6 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     if arguments.json {
         println!("{text}");
     } else {
-        // A node of an earlier release does not have the route.
         let sizing = fetch(admin, "/v1/sizing", TIMEOUT_SECONDS).ok().and_then(|text| serde_json::from_str(&text).ok());
         print!("{rendered}{}", sizing.as_ref().map(render_sizing).unwrap_or_default());
     }

@@ -40,7 +40,6 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
         Arguments::Finalize(Target { node }) => {
             let reply = node.action_request(minreq::post, "/v1/upgrade/finalize")?.with_timeout(TIMEOUT_SECONDS).send();
             let reply = reply.with_context(|| format!("cannot reach a node at {}; is it running?", node.admin))?;
-            anyhow::ensure!(reply.status_code != 404, "{} runs an earlier release; upgrade it first", node.admin);
             check_status(reply.status_code, reply.as_bytes())?;
             reply.as_str()?.to_owned()
         }

@@ -8,18 +8,9 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use forebay_cluster::{identity::provider, membership::Cluster};
-use forebay_server::{
-    encryption::{Encryption, Links, WrongNames},
-    server::Server,
-};
+use forebay_server::encryption::{Encryption, Links, WrongNames};
 use metrics::gauge;
-use rustls::{
-    ClientConfig, RootCertStore, ServerConfig,
-    pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject as _},
-    server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier},
-    sign::CertifiedKey,
-    version::TLS13,
-};
+use rustls::{ClientConfig, RootCertStore, ServerConfig, pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject as _}, server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier}, sign::CertifiedKey, version::TLS13};
 use webpki::{EndEntityCert, KeyUsage};
 
 use crate::{SourceTls, TlsConfig, text};
@@ -29,12 +20,12 @@ const ALPN: &[u8] = b"sunrpc";
 /// Interval between checks for changed files.
 pub const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Enables TLS for clients. If TLS is optional and the files are unusable, it stays off until [`reload_on_change`]
+/// The TLS configuration for clients. If TLS is optional and the files are unusable, it stays off until [`reload_on_change`]
 /// finds valid ones.
 ///
 /// # Errors
 /// TLS is required and a file is unusable, so the node could serve no client.
-pub fn enable(server: &Server, config: &TlsConfig) -> Result<Arc<Encryption>> {
+pub fn for_clients(config: &TlsConfig) -> Result<Arc<Encryption>> {
     let wrong_names = Arc::new(WrongNames::default());
     let tls = match load(config, &wrong_names) {
         Err(error) if config.is_required => return Err(error),
@@ -45,9 +36,7 @@ pub fn enable(server: &Server, config: &TlsConfig) -> Result<Arc<Encryption>> {
         let by = if forebay_ktls::is_available() { "the kernel" } else { "this process (kernel TLS is unavailable)" };
         tracing::info!(by, "TLS enabled for clients");
     }
-    let encryption = Arc::new(Encryption::new(tls, config.is_required, wrong_names));
-    server.offer_encryption(encryption.clone());
-    Ok(encryption)
+    Ok(Arc::new(Encryption::new(tls, config.is_required, wrong_names)))
 }
 
 /// The TLS configuration for sources.

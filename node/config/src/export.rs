@@ -3,7 +3,6 @@
 use std::{fmt::Write as _, path::PathBuf, time::Duration};
 
 use forebay_cache::{CachedOptions, Consistency, LookupCache, OnPartition, Policy};
-use forebay_meta::state::Feature;
 use forebay_server::files::{Delegations, Export, ExportOptions};
 use forebay_sources::budget::BudgetMode;
 use forebay_vfs::units;
@@ -28,8 +27,6 @@ pub struct ExportSettings {
     pub clients: ClientRules,
     /// The options that do not concern `clients`.
     pub(crate) others: Vec<String>,
-    /// An attribute timeout has moved its other bound, which earlier releases refuse.
-    has_moved_bound: bool,
     /// The options that contradict each other, and what else is probably not meant.
     pub(crate) contradictions: Vec<String>,
     pub(crate) doubts: Vec<String>,
@@ -215,27 +212,6 @@ impl ExportSettings {
             .then(|| format!("the discovery rule for {} serves every export that it finds to every client", self.url))
     }
 
-    /// The given options that earlier releases do not know, with the feature that each needs.
-    pub fn gated_options(&self) -> impl Iterator<Item = (&'static str, Feature)> {
-        let gated = [
-            ("budget_scope=", Feature::ClusterBudget),
-            ("discover=", Feature::Discovery),
-            ("prefetch=", Feature::PrefetchOption),
-            ("policy=read-mostly", Feature::ReadMostlyName),
-            ("follow_clients=", Feature::ClientRules),
-            ("fetch_written=", Feature::FetchWritten),
-            ("fail_after=", Feature::FailAfter),
-            ("source_writers=", Feature::SourceWriters),
-            ("locks=", Feature::Guards),
-            ("audit=", Feature::Guards),
-        ];
-        let rules = (!self.clients.is_uniform()).then_some(("NETWORK(OPTIONS)", Feature::ClientRules));
-        let secure = self.clients.is_any_secure().then_some(("secure", Feature::Guards));
-        let given = gated.into_iter().filter(|(prefix, _)| self.given.iter().any(|option| option.starts_with(prefix)));
-        let bound = self.has_moved_bound.then_some(("an attribute timeout beyond its other bound", Feature::Guards));
-        given.chain(rules).chain(secure).chain(bound)
-    }
-
     /// The options of each client network. The first that includes a client applies to it.
     pub fn rules(&self) -> Vec<ExportOptions> {
         if self.clients.is_uniform() {
@@ -268,24 +244,11 @@ impl ExportSettings {
         given: Vec<String>,
         notation: Notation,
     ) -> Self {
-        let (clients, (has_moved_bound, rule, remote)) = (notation.rules(), Default::default());
+        let (clients, (rule, remote)) = (notation.rules(), Default::default());
         let (Notation { others, contradictions, doubts, .. }, options) =
             (notation, clients.onto(ExportOptions::default()));
         let (name, url) = (name.to_owned(), url.to_owned());
-        Self {
-            name,
-            url,
-            given,
-            source,
-            options,
-            clients,
-            others,
-            has_moved_bound,
-            contradictions,
-            doubts,
-            rule,
-            remote,
-        }
+        Self { name, url, given, source, options, clients, others, contradictions, doubts, rule, remote }
     }
 
     /// Builds an export from its parts.
@@ -422,7 +385,6 @@ impl ExportSettings {
                 (true, false) => *max = *min,
                 (false, _) => *min = *max,
             }
-            self.has_moved_bound = true;
         }
         Ok(())
     }
@@ -662,7 +624,6 @@ mod tests {
         let (new, old) = (parse("read-mostly"), parse("scratch"));
         assert_eq!(new.remote.cached.policy, old.remote.cached.policy);
         assert_eq!(new.options.delegations, Delegations::Read);
-        assert_eq!((new.gated_options().count(), old.gated_options().count()), (1, 0));
     }
 
     #[test]

@@ -3,18 +3,20 @@
 use std::{fs, path::Path, sync::Arc};
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use forebay_server::{kerberos::Kerberos, server::Server};
+use forebay_server::kerberos::Kerberos;
 
-/// Enables Kerberos for clients.
+/// Kerberos for clients. `peers` is set in a cluster, whose nodes share their contexts.
 ///
 /// # Errors
 /// The keytab is unusable, or the GSS library is missing. The message gives the remedy.
-pub fn enable(server: &Server, keytab: &Path) -> Result<Arc<Kerberos>> {
+pub fn for_clients(
+    keytab: &Path,
+    epoch: u32,
+    peers: Option<&forebay_cluster::control::ThisNode>,
+) -> Result<Arc<Kerberos>> {
     let (file, names) = (keytab.display(), read_keytab(keytab)?);
     let kerberos =
-        Kerberos::new(keytab, server.home().epoch).map_err(|error| anyhow!("cannot use the keytab {file}: {error}"))?;
-    let kerberos = Arc::new(kerberos);
-    server.accept_kerberos(kerberos.clone());
+        Kerberos::new(keytab, epoch, peers).map_err(|error| anyhow!("cannot use the keytab {file}: {error}"))?;
     tracing::info!(keys = names.join(", "), "Kerberos authentication enabled");
     Ok(kerberos)
 }

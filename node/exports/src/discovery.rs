@@ -12,7 +12,7 @@ use std::{
 use forebay_config::{ExportSettings, Server, SourceConfig, discovery::Rule};
 use forebay_meta::{
     Command, Reply,
-    state::{EXPORT_ROWS_MAX, ExportRecord, Feature},
+    state::{EXPORT_ROWS_MAX, ExportRecord},
 };
 use forebay_telemetry::panics::permanent;
 use forebay_vfs::{SourceError, remote::RequestContext};
@@ -140,11 +140,6 @@ struct Scanner {
 
 impl Scanner {
     async fn scan(&mut self) -> Result<(), String> {
-        if !self.exports.metadata.read(|state| state.supports(Feature::Discovery)) {
-            return Err(
-                "discovery is unavailable until the upgrade is finalised: run `forebay upgrade finalize`".into()
-            );
-        }
         let unselected = self.own_exports().into_iter().filter(|(_, path)| !self.rule.selects(path));
         commit(&self.exports, unselected.map(|(name, _)| Command::RemoveExport { name }).collect()).await?;
         let mut paths = self.find().await?;

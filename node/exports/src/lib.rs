@@ -67,7 +67,7 @@ enum Request {
     Applied { name: String, record: Option<ExportRecord> },
     /// Requests the number of opens in the export.
     Opens { name: String },
-    /// Requests the accepted exports of [`edits`]. Release 0.2.0 does not respond.
+    /// Requests the accepted exports of [`edits`].
     Accepted,
 }
 

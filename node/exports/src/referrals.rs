@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_config::Server;
-use forebay_meta::{Command, Reply, state::Feature};
+use forebay_meta::{Command, Reply};
 use forebay_proto::nfs4::Status;
 use forebay_server::files::{Export, namespace::ReferralFollower};
 use forebay_vfs::{
@@ -30,9 +30,6 @@ impl ReferralFollower for Exports {
             tracing::warn!(path = ?name, host = referral.host, target = ?referral.path, reason, "cannot follow a referral");
             Status::Io
         };
-        if !self.metadata.read(|state| state.supports(Feature::Discovery)) {
-            return Err(refuse("the upgrade is not finalised; run `forebay upgrade finalize`"));
-        }
         if !self.rows().contains_key(&name) {
             let record = table::derived(&export.name, url(referral));
             let command = Command::PutExport { name: name.clone(), record };

@@ -3,7 +3,6 @@
 use std::io;
 
 use forebay_cluster::join::Search;
-use forebay_meta::state::Feature;
 
 use super::{Recovery, places::Claims};
 use crate::backup::{
@@ -19,9 +18,6 @@ impl Recovery {
     /// For the last node, once it has stopped serving and has closed its membership.
     pub async fn write_final_backup(&self) {
         let (Some(key), Some(search)) = (&self.key, self.search()) else { return };
-        if !search.metadata.read(|state| state.supports(Feature::Generations)) {
-            return tracing::warn!("no final backup, because the upgrade is not finalised");
-        }
         tracing::info!("writing the final backup");
         // A node that became the last one only while it departed has ended its sessions.
         self.opener.close().await;

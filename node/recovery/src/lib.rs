@@ -79,12 +79,19 @@ type KnownFacts = (u64, Result<Facts, String>);
 
 /// What a node needs to deal with a cluster that may still run.
 #[derive(Debug)]
-struct Contacts {
+pub struct Contacts {
     inquiry: Inquiry,
     /// The configured join token.
     token: Token,
     /// This node's control address, which is looked up at its first use.
     control: Shared<BoxFuture<'static, Option<String>>>,
+}
+
+impl Contacts {
+    pub fn new(config: &ClusterConfig, inquiry: Inquiry) -> Self {
+        let (token, config) = (config.token.clone(), config.clone());
+        Self { inquiry, token, control: async move { control_address(&config).await }.boxed().shared() }
+    }
 }
 
 /// What a search for backups has found against a bootstrap, or why it has failed.
@@ -102,7 +109,7 @@ pub struct Recovery {
     opener: Opener,
     /// By place and cluster ID.
     facts: Mutex<BTreeMap<(String, String), KnownFacts>>,
-    contacts: OnceLock<Contacts>,
+    contacts: Contacts,
     /// Members with a quorum that the backups and claims have led to. They count as seeds.
     hints: Mutex<Vec<String>>,
     /// A place for claims that the operator has named, until the leader has recorded it.
@@ -130,6 +137,7 @@ impl Recovery {
         key: Option<RecoveryKey>,
         (places, environment): (Vec<Place>, Arc<dyn Environment>),
         reclaim: Duration,
+        contacts: Contacts,
         requests: mpsc::Receiver<Request>,
     ) -> Arc<Self> {
         let directories = places.iter().filter_map(|place| Some((place.name.clone(), place.directory.clone()?)));
@@ -141,7 +149,7 @@ impl Recovery {
             key,
             places,
             facts: Mutex::default(),
-            contacts: OnceLock::new(),
+            contacts,
             hints: Mutex::default(),
             named: Mutex::default(),
             claims_error: Mutex::default(),
@@ -167,7 +175,7 @@ impl Recovery {
 
     /// A node that runs this cluster with a quorum, among the seeds and the members that `facts` names.
     async fn live_member(&self, cluster: &str, facts: Option<&Facts>) -> Option<Sighting> {
-        let inquiry = &self.contacts.get()?.inquiry;
+        let inquiry = &self.contacts.inquiry;
         let addresses = [inquiry.seeds().await, facts.map(|it| it.members().to_vec()).unwrap_or_default()].concat();
         let (key, mut earlier) = (facts.and_then(|it| it.inquiry_key.as_ref()), Vec::<Sighting>::new());
         loop {
@@ -189,13 +197,6 @@ impl Recovery {
     /// Closes the connections to the sources, of which a proxy may carry only one.
     pub async fn disconnect(&self) {
         self.opener.close().await;
-    }
-
-    /// Lets a node ask whether its cluster runs. It must precede [`Recovery::settle`].
-    pub fn set_contacts(&self, config: &ClusterConfig, inquiry: Inquiry) {
-        let (token, config) = (config.token.clone(), config.clone());
-        let control = async move { control_address(&config).await }.boxed().shared();
-        self.contacts.get_or_init(|| Contacts { inquiry, token, control });
     }
 
     /// Whether the node's configuration has none of the places that the cluster's backups go to.

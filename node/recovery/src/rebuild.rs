@@ -146,7 +146,7 @@ impl Recovery {
     /// Fails if this is a new node that the cluster would not admit, such as one of a test with the same name.
     pub(super) fn check_token(&self, facts: &Facts) -> anyhow::Result<()> {
         ensure!(
-            self.search().is_some() || self.contacts.get().is_none_or(|contacts| facts.admits(&contacts.token.0)),
+            self.search().is_some() || facts.admits(&self.contacts.token.0),
             "the cluster has another join token. Give this node that token, or another --cluster name; to take the \
              cluster over, run `forebay recover` here"
         );

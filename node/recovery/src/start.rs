@@ -130,10 +130,9 @@ impl Recovery {
             return Ok(Outcome::Refused(format!("node {} at {}", member.node, member.control)));
         }
         let Next::Open(claims, number) = next? else { return Ok(Outcome::Won) };
-        let note = match self.contacts.get() {
-            _ if facts.record.is_none() => None,
-            Some(contacts) => Some(Note::new(basis, contacts.control.clone().await)),
-            None => Some(Note::new(basis, None)),
+        let note = match facts.record {
+            Some(_) => Some(Note::new(basis, self.contacts.control.clone().await)),
+            None => None,
         };
         match note {
             Some(note) if basis == Basis::Replica => {

@@ -119,11 +119,7 @@ impl Recovery {
             let is_any_configured = places.map(|it| configured.contains(&&*it.address)).max();
             self.is_astray.store(is_any_configured == Some(false), Ordering::Relaxed);
         };
-        // Nodes of an earlier release take the first backup that they find, so none may become outdated.
-        let Some(record) = search.metadata.read(Facts::record_of) else {
-            note_astray(&mut offers.iter().map(|offer| &offer.place));
-            return offers;
-        };
+        let record = search.metadata.read(|state| state.exports.recovery.clone());
         note_astray(&mut record.places.iter());
         for (name, place) in chosen.drain(..) {
             match scheduler.outcome(&name) {
@@ -164,9 +160,10 @@ impl Recovery {
             let (members, rotated) = search
                 .metadata
                 .read(|state| (members(state, &voters), state.secrets.secret(JOIN_TOKEN).map(token_digest)));
-            let configured = self.contacts.get().map(|contacts| token_digest(contacts.token.0.as_bytes()));
+            let configured = token_digest(self.contacts.token.0.as_bytes());
             let mut seen = BTreeSet::new();
-            let tokens = rotated.or(configured).into_iter().chain(record.tokens.iter().copied()).chain(configured);
+            let tokens =
+                [rotated.unwrap_or(configured)].into_iter().chain(record.tokens.iter().copied()).chain([configured]);
             let tokens = tokens.filter(|token| seen.insert(*token)).take(2).collect();
             let places = chosen.lock().iter().map(|(_, place)| place.clone()).collect();
             let wanted = RecoveryRecord { places, members, tokens, ..record.clone() };

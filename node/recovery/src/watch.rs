@@ -54,12 +54,12 @@ impl Recovery {
         while surveys.changed().await.is_ok() {
             let survey = surveys.borrow_and_update().clone();
             let mut hints = Vec::new();
-            if let Some((survey, contacts)) = survey.as_ref().zip(self.contacts.get()) {
+            if let Some(survey) = &survey {
                 let claimant = survey.claims.iter().filter_map(|claims| claims.newest.note()?.control.as_ref());
                 let members = survey.facts().into_iter().flat_map(|facts| facts.members());
                 let leads: Vec<_> = claimant.chain(members).take(LEADS_MAX).cloned().collect();
                 let key = survey.facts().and_then(|facts| facts.inquiry_key.as_ref());
-                let found = contacts.inquiry.with_quorum(&survey.cluster, key, &leads).await;
+                let found = self.contacts.inquiry.with_quorum(&survey.cluster, key, &leads).await;
                 hints.extend(found.into_iter().map(|member| member.control));
             }
             *self.hints.lock() = hints;

@@ -1,53 +1,74 @@
 //! Assembles the server of a cluster node.
-//!
-//! The handlers for peers' requests refer back to the server, so they can be registered only once it is in its `Arc`.
-//! That `Arc` is created here and returned with all cluster services installed, so no client meets a partial set.
 
 use std::{net::SocketAddr, sync::Arc};
 
-use forebay_cluster::membership::Cluster;
-use forebay_vfs::delegation::DelegationRegistry;
+use forebay_cluster::control::ThisNode;
+use forebay_meta::state::Home;
+use forebay_vfs::delegation::{DelegationHost, DelegationRegistry};
 
 use crate::{
     cluster_state::{devices::Devices, locks::SharedLocks, replay_witness::ReplayWitness},
     encryption::Links,
+    files::Export,
+    ops::recalls::ServerDelegationHost,
     server::{
-        Server,
+        ClusterServices, Security, Server, ServerOptions, StartError,
         fencing::{Fencing, Sources},
     },
 };
 
+/// What the server of a cluster node needs from the rest of the node.
+pub struct ClusterParts {
+    /// Where failed nodes are fenced.
+    pub sources: Arc<dyn Sources>,
+    pub registry: Arc<dyn DelegationRegistry>,
+    /// Encrypts relayed calls.
+    pub links: Option<Links>,
+    /// The address at which clients reach this node directly. It enables pNFS.
+    pub client_address: Option<SocketAddr>,
+}
+
 impl Server {
-    /// Makes this the server of a cluster node. It must have been started with the node's ID and boot epoch.
+    /// The server of a cluster node. `parts` gets the host through which the registry recalls the
+    /// delegations of this server's clients.
     ///
-    /// Failed nodes are fenced at `sources`. `links` encrypts relayed calls, and `client_address`, at which clients
-    /// reach this node directly, enables pNFS. If Kerberos is enabled, its contexts are shared with the other nodes.
-    /// The caller must make the result the host of `registry`, or the node receives no recalls from its peers.
-    pub fn into_cluster_node(
-        self,
-        cluster: &Cluster,
-        sources: Arc<dyn Sources>,
-        registry: Arc<dyn DelegationRegistry>,
-        links: Option<Links>,
-        client_address: Option<SocketAddr>,
-    ) -> Arc<Self> {
-        let server = Arc::new(self);
-        if let Some(kerberos) = server.kerberos() {
-            kerberos.share(cluster);
+    /// # Errors
+    /// The metadata store does not yield a namespace.
+    pub fn in_cluster(
+        cluster: &ThisNode,
+        exports: Vec<Export>,
+        options: ServerOptions,
+        security: Security,
+        parts: impl FnOnce(Arc<dyn DelegationHost>) -> ClusterParts,
+    ) -> Result<Arc<Self>, StartError> {
+        let home = Home { node: cluster.me, epoch: cluster.epoch };
+        let server = Self::new(exports, (cluster.plane.clone(), home), options, security, |server| {
+            let ClusterParts { sources, registry, links, client_address } =
+                parts(Arc::new(ServerDelegationHost(server.clone())));
+            // A node without a client address registers the handler too, since its peers ask every node for one.
+            let devices = Devices::start(cluster, client_address);
+            client_address
+                .inspect(|address| tracing::info!(%address, "pNFS enabled: clients can read directly from this node"));
+            Some(ClusterServices {
+                locks: SharedLocks::begin(cluster, server.clone()),
+                replay_witness: ReplayWitness::start(cluster),
+                fencing: Fencing::start(cluster, server.clone(), sources),
+                delegation_registry: registry,
+                links,
+                devices: client_address.map(|_| devices),
+            })
+        })?;
+        if server.devices().is_some() {
+            server.namespace.enable_layouts();
         }
-        let _ = server.cluster.locks.set(SharedLocks::begin(cluster, &server));
-        let _ = server.cluster.replay_witness.set(ReplayWitness::start(cluster));
-        cluster.run(Fencing::install(cluster, &server, sources).run());
-        if let Some(links) = links {
-            let _ = server.cluster.links.set(links);
+        Ok(server)
+    }
+
+    /// Fences the nodes that fail at the sources, until the future is dropped.
+    pub async fn fence_failed_nodes(self: Arc<Self>) {
+        if let Some(fencing) = self.cluster.as_ref().map(|services| services.fencing.clone()) {
+            drop(self);
+            fencing.run().await;
         }
-        let _ = server.cluster.delegation_registry.set(registry);
-        // A node without a client address registers the handler too, since its peers ask every node for one.
-        let devices = Devices::start(cluster, client_address);
-        if let Some(address) = client_address {
-            tracing::info!(%address, "pNFS enabled: clients can read directly from this node");
-            server.share_devices(devices);
-        }
-        server
     }
 }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use forebay_meta::{
     State,
-    state::{Feature, NodeId, NodeState},
+    state::{NodeId, NodeState},
 };
 use forebay_proto::nfs4::Status;
 use futures_util::{StreamExt as _, stream};
@@ -128,7 +128,7 @@ impl Server {
             let node = home.filter(|home| !state.is_vacant(*home)).map(|home| home.node);
             let node = node.filter(|node| is_serving(state, *node) && (*node != me || !self.is_draining()));
             let node = node.or_else(|| self.is_draining().then(|| successor(state, me, hold.file))?);
-            node.filter(|node| *node != me && state.supports(Feature::Holds))
+            node.filter(|node| *node != me)
         });
         node.map_or(Place::Here, Place::At)
     }

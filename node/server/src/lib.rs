@@ -26,4 +26,6 @@ mod state_handler;
 pub mod traffic;
 pub mod users;
 
+pub use cluster_node::ClusterParts;
 pub use handover::HeldFiles;
+pub use memory::memory_budget;

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use crate::state::fair_share::{Claim, Pool};
 
 /// The budget of a node with little RAM. Its share for one export fills 10 Gbit/s at 70 ms.
-const BUDGET_DEFAULT: usize = 256 << 20;
+pub(crate) const BUDGET_DEFAULT: usize = 256 << 20;
 /// Room for several of the largest records.
 const BUDGET_MIN: usize = 64 << 20;
 /// Calls up to this size need no reservation. They are limited by their number.
@@ -59,13 +59,13 @@ pub(crate) struct Memory {
     pub(crate) short_reads: Counter,
 }
 
-impl Default for Memory {
-    fn default() -> Self {
+impl Memory {
+    pub(crate) fn new(bytes: usize) -> Self {
         let (budget, calls, destinations, shares, waiting, replies, held) = Default::default();
         let (waits, short_reads) =
             (counter!("forebay_nfs_memory_waits_total"), counter!("forebay_nfs_short_reads_total"));
         let memory = Self { budget, calls, destinations, shares, waiting, replies, held, waits, short_reads };
-        memory.set_budget(BUDGET_DEFAULT);
+        memory.set_budget(bytes);
         memory
     }
 }
@@ -81,13 +81,7 @@ fn calls_per_connection(waiting: usize, budget: usize) -> usize {
 }
 
 impl Memory {
-    /// The budget of a node with this RAM cache and this memory limit.
-    pub(crate) fn budget_for(ram_cache: u64, limit: u64) -> usize {
-        let budget = (ram_cache / 16).max(BUDGET_DEFAULT as u64).min(limit / 4);
-        usize::try_from(budget).unwrap_or(BUDGET_DEFAULT).max(BUDGET_MIN)
-    }
-
-    pub(crate) fn set_budget(&self, bytes: usize) {
+    fn set_budget(&self, bytes: usize) {
         // The allocator rounds the buffer of a large call, or a chunk, up by a quarter.
         let usable = bytes / 5 * 4;
         self.budget.store(bytes, Ordering::Relaxed);
@@ -155,6 +149,12 @@ impl Memory {
     pub(crate) fn shortens_reads(&self) -> bool {
         self.replies.used() > self.replies.limit()
     }
+}
+
+/// The budget of a node with this RAM cache and this memory limit.
+pub fn memory_budget(ram_cache: u64, limit: u64) -> usize {
+    let budget = (ram_cache / 16).max(BUDGET_DEFAULT as u64).min(limit / 4);
+    usize::try_from(budget).unwrap_or(BUDGET_DEFAULT).max(BUDGET_MIN)
 }
 
 #[cfg(test)]

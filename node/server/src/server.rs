@@ -14,12 +14,14 @@ mod services;
 
 use std::{
     sync::{
-        Arc, LazyLock, OnceLock,
+        Arc, LazyLock, OnceLock, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
 
+pub(crate) use self::services::ClusterServices;
+pub use self::services::Security;
 pub use forebay_cluster::options::Failover;
 use forebay_idmap::IdMap;
 use forebay_meta::{
@@ -34,7 +36,6 @@ use forebay_proto::{
 use forebay_vfs::shared_calls::SharedCalls;
 use parking_lot::Mutex;
 
-use self::services::{ClusterServices, SecurityServices};
 use crate::{
     files::{Delegations, Export, ExportId, Namespace, namespace::NamespaceError, opened::Opened},
     memory::Memory,
@@ -55,6 +56,7 @@ use crate::{
         stale_opens::StaleOpens,
         waiting::Waiter,
     },
+    traffic::{Limits, Traffic},
     users::Users,
 };
 
@@ -78,6 +80,11 @@ pub struct ServerOptions {
     pub nfs3: bool,
     /// The upper bound on the exports' delegation settings.
     pub delegations: Delegations,
+    /// No load balancer is in front of the node, so a mount always reaches it at one address.
+    pub has_no_balancer: bool,
+    pub client_limits: Limits,
+    /// The memory for calls and replies; see [`memory_budget`](crate::memory_budget).
+    pub memory_bytes: usize,
 }
 
 impl ServerOptions {
@@ -90,7 +97,18 @@ impl Default for ServerOptions {
     fn default() -> Self {
         let lease = Duration::from_secs(60);
         let (stall, failover) = (Duration::from_secs(60), Failover::default());
-        Self { lease, grace: lease, slots: 128, stall, failover, nfs3: true, delegations: Delegations::Read }
+        Self {
+            lease,
+            grace: lease,
+            slots: 128,
+            stall,
+            failover,
+            nfs3: true,
+            delegations: Delegations::Read,
+            has_no_balancer: false,
+            client_limits: Limits::default(),
+            memory_bytes: crate::memory::BUDGET_DEFAULT,
+        }
     }
 }
 
@@ -123,7 +141,7 @@ pub struct Server {
     /// The metadata store.
     pub plane: MetadataStore,
     pub identity: Identity,
-    options: ServerOptions,
+    pub(crate) options: ServerOptions,
     grace: Grace,
     lifecycle: Mutex<Lifecycle>,
     adoption_ended: tokio::sync::Notify,
@@ -139,16 +157,15 @@ pub struct Server {
     /// The queue of new lock waiters.
     pub(crate) lock_waiters: OnceLock<tokio::sync::mpsc::Sender<Waiter>>,
     pub(crate) nlm: crate::state::nfs3_locks::LockManager,
-    /// Empty on a standalone node.
-    pub(crate) cluster: ClusterServices,
-    security: SecurityServices,
+    /// `None` on a standalone node.
+    pub(crate) cluster: Option<ClusterServices>,
+    security: Security,
     /// The cache of this machine's name service.
     pub users: LazyLock<Users>,
-    id_map: OnceLock<Arc<IdMap>>,
     pub(crate) released: Mutex<ReleasedClients>,
     pub(crate) duplicate_names: Mutex<DuplicateNames>,
     /// The traffic of each client address.
-    pub traffic: crate::traffic::Traffic,
+    pub traffic: Traffic,
     pub activity: crate::activity::Activity,
     pub calls: crate::calls::Calls,
     /// The connections to floating addresses.
@@ -159,8 +176,6 @@ pub struct Server {
     pub(crate) redirects: OnceLock<RedirectCounts>,
     /// Mutations in flight, and the lease that they depend on; see [`Server::may_mutate`].
     pub(crate) mutations: Mutations,
-    /// In a cluster: holds mutations back while those of a failed node may still reach the source.
-    pub(crate) fencing: OnceLock<Arc<fencing::Fencing>>,
     started: Instant,
     node: NodeId,
     epoch: u32,
@@ -169,48 +184,48 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts a standalone server in a new boot epoch. A grace period begins if there are client records.
-    pub async fn start(
-        exports: Vec<Export>,
-        metadata: MetadataStore,
-        options: ServerOptions,
-        metrics: Arc<NfsMetrics>,
-    ) -> Result<Self, StartError> {
-        let Reply::Epoch(epoch) = metadata.propose(Command::StartEpoch { node: NODE }).await? else {
-            return Err(StartError::Epochs);
-        };
-        Self::start_at(exports, metadata, options, metrics, Home { node: NODE, epoch })
+    /// Begins the next boot epoch of a standalone node.
+    pub async fn begin_epoch(metadata: &MetadataStore) -> Result<Home, StartError> {
+        match metadata.propose(Command::StartEpoch { node: NODE }).await? {
+            Reply::Epoch(epoch) => Ok(Home { node: NODE, epoch }),
+            _ => Err(StartError::Epochs),
+        }
     }
 
-    /// Sizes the memory for calls and replies from the node's RAM cache and its memory limit. Call it before serving.
-    pub fn size_memory(&self, ram_cache: u64, limit: u64) {
-        self.memory.set_budget(Memory::budget_for(ram_cache, limit));
-    }
-
-    /// Like [`Server::start`], with the node ID and the existing boot epoch in `home`. The server is standalone
-    /// until [`Server::into_cluster_node`] consumes it.
+    /// The server of a standalone node. A grace period begins if there are client records.
     ///
     /// # Errors
-    ///
     /// The exports do not form a namespace.
-    pub fn start_at(
+    pub fn standalone(
         exports: Vec<Export>,
         metadata: MetadataStore,
-        options: ServerOptions,
-        metrics: Arc<NfsMetrics>,
         home: Home,
-    ) -> Result<Self, StartError> {
+        options: ServerOptions,
+        security: Security,
+    ) -> Result<Arc<Self>, StartError> {
+        Self::new(exports, (metadata, home), options, security, |_| None)
+    }
+
+    /// `cluster` builds the services of a cluster node, which refer back to the server.
+    pub(crate) fn new(
+        exports: Vec<Export>,
+        (metadata, home): (MetadataStore, Home),
+        options: ServerOptions,
+        security: Security,
+        cluster: impl FnOnce(&Weak<Self>) -> Option<ClusterServices>,
+    ) -> Result<Arc<Self>, StartError> {
         let identity = metadata.read(|state| state.identity.clone()).expect("an open store has an identity");
         let Home { node, epoch } = home;
         let grace = grace::at_start(&metadata, node, options.grace_ms());
         let seed = uuid::Uuid::new_v4().as_u64_pair().0;
-        Ok(Self {
-            namespace: Namespace::new(exports, metadata.clone(), &identity)?,
+        let namespace = Namespace::new(exports, metadata.clone(), &identity)?;
+        Ok(Arc::new_cyclic(|server| Self {
+            namespace,
             files: StateTable::new(epoch),
             sessions: Sessions::default(),
             clients: Mutex::new(Clients::new(epoch)),
             replies: DuplicateRequestCache::default(),
-            metrics,
+            metrics: Arc::new(NfsMetrics::new()),
             plane: metadata,
             identity,
             options,
@@ -220,22 +235,20 @@ impl Server {
             is_draining: AtomicBool::new(false),
             redirects: OnceLock::new(),
             mutations: Mutations::default(),
-            fencing: OnceLock::new(),
             opened: ReadMostly::default(),
             pinning: Arc::default(),
             holds: Holds::default(),
             confirms_opens: AtomicBool::new(false),
             stale_opens: StaleOpens::default(),
-            memory: Memory::default(),
+            memory: Memory::new(options.memory_bytes),
             lock_waiters: OnceLock::new(),
             nlm: Default::default(),
-            cluster: ClusterServices::default(),
-            security: SecurityServices::default(),
+            cluster: cluster(server),
+            security,
             users: LazyLock::new(Users::default),
-            id_map: OnceLock::new(),
             released: Mutex::default(),
             duplicate_names: Mutex::default(),
-            traffic: Default::default(),
+            traffic: Traffic::new(options.client_limits),
             activity: Default::default(),
             calls: Default::default(),
             endpoints: Default::default(),
@@ -244,16 +257,11 @@ impl Server {
             epoch,
             next_session: AtomicU64::new(1),
             write_verifier: AtomicU64::new(seed),
-        })
-    }
-
-    /// Sets the mapping of the owner names that clients send. By default every domain is accepted.
-    pub fn set_id_map(&self, id_map: Arc<IdMap>) {
-        let _ = self.id_map.set(id_map);
+        }))
     }
 
     pub(crate) fn id_map(&self) -> &IdMap {
-        self.id_map.get_or_init(Arc::default)
+        &self.security.ids
     }
 
     /// Whether clients keep their state across a failover without reclaiming it.
@@ -399,9 +407,5 @@ impl Server {
         for export in self.namespace.tree().exports() {
             export.volume.sweep();
         }
-    }
-
-    pub fn declare_no_balancer(&self) {
-        self.nlm.has_no_balancer.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 }

@@ -18,12 +18,12 @@ use crate::{
 
 impl SharedLocks {
     /// Creates this node's view of the cluster's locks, and registers the handler for peers' requests.
-    pub fn begin(node: &ThisNode, server: &Arc<Server>) -> Arc<Self> {
+    pub fn begin(node: &ThisNode, server: Weak<Server>) -> Self {
         let (metadata, control) = (node.plane.clone(), node.control.clone());
-        let locks = Self { metadata, me: node.me, home: server.home(), control };
-        let handler = StateHandler { metadata: node.plane.clone(), server: Arc::downgrade(server) };
+        let locks = Self { metadata, me: node.me, home: Home { node: node.me, epoch: node.epoch }, control };
+        let handler = StateHandler { metadata: node.plane.clone(), server };
         node.register_service(Arc::new(handler));
-        Arc::new(locks)
+        locks
     }
 
     /// Expires a client of any node if its lease is over. Returns whether its state is now freed.

@@ -193,19 +193,16 @@ impl ClientTraffic {
 #[derive(Debug, Default)]
 pub struct Traffic {
     clients: RwLock<HashMap<IpAddr, Arc<ClientTraffic>>>,
-    limits: OnceLock<Limits>,
+    limits: Option<Limits>,
 }
 
 impl Traffic {
-    /// Only the first call has an effect.
-    pub fn set_limits(&self, limits: Limits) {
-        if limits != Limits::default() {
-            let _ = self.limits.set(limits);
-        }
+    pub(crate) fn new(limits: Limits) -> Self {
+        Self { clients: RwLock::default(), limits: Some(limits).filter(|it| *it != Limits::default()) }
     }
 
     pub(crate) fn limits(&self) -> Option<&Limits> {
-        self.limits.get()
+        self.limits.as_ref()
     }
 
     pub(crate) fn client(&self, address: IpAddr, now: Now) -> Arc<ClientTraffic> {

@@ -145,7 +145,7 @@ async fn invalid_keytab_error_names_file_and_cause() {
     for (name, why) in
         [("absent", "No such file"), ("text", "is not a keytab"), ("host", "has keys only for host/other")]
     {
-        let error = format!("{:#}", kerberos::enable(&running.server, &keytab(name)).unwrap_err());
+        let error = format!("{:#}", kerberos::for_clients(&keytab(name), 1, None).unwrap_err());
         assert!(error.contains(why) && error.contains(name), "{error}");
     }
     // Without Kerberos the server works as usual.

@@ -12,6 +12,7 @@ use forebay_chaos::lab::kdc::keytab;
 use forebay_client::{CallError, Session, SessionOptions};
 use forebay_config::kerberos;
 use forebay_proto::rpc::GssService;
+use forebay_server::server::Security;
 
 use crate::common::{Lab, Running, kerberos::GssClient};
 
@@ -32,9 +33,8 @@ fn with_a_realm() {
 
 /// A server that accepts Kerberos.
 async fn start(lab: &Lab) -> Running {
-    let running = lab.start().await;
-    kerberos::enable(&running.server, &keytab("nfs")).unwrap();
-    running
+    let kerberos = |epoch| Some(kerberos::for_clients(&keytab("nfs"), epoch, None).unwrap());
+    lab.start_secure(|epoch| Security { kerberos: kerberos(epoch), ..Security::default() }).await
 }
 
 async fn authenticate(server: std::net::SocketAddr, who: &str, service: GssService) -> Arc<GssClient> {

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use forebay_cluster::{
     control::{CallError, Control, Topic},
     identity::{ClusterAuthority, NodeKey, PeerIdentity},
-    join::Token,
+    join::TokenKey as Token,
     transport::{ControlChannels, JoinConnection},
 };
 use forebay_meta::state::NodeId;

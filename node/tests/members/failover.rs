@@ -182,18 +182,6 @@ async fn draining_node_sends_new_clients_past_other_draining_nodes() {
     send_clients_past_draining_nodes(&three_nodes(&["--rebalance=off".into()]), "drain announced").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn draining_node_sends_new_clients_past_drains_that_are_not_announced_during_an_upgrade() {
-    let mut farm = Farm::new(0).with_seeds(3);
-    super::growth::restore(&farm).await;
-    (0..3).for_each(|node| farm.start_with(node, &["--rebalance=off".into()]));
-    farm.wait_for_ring();
-    farm.wait_for_voters();
-    farm.wait("grace has ended", || (0..3).all(|node| farm.metric(node, "forebay_nfs_grace") == 0.0));
-    send_clients_past_draining_nodes(&farm, "moving clients to other nodes").await;
-    assert!(!farm.log(1).contains("drain announced"), "{}", farm.log(1));
-}
-
 async fn send_clients_past_draining_nodes(farm: &Farm, has_begun: &str) {
     let mut held = hold_two_drains(farm, has_begun).await;
     for owner in 0..8 {

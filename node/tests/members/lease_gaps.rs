@@ -4,7 +4,11 @@
 use forebay_client::{Session, SessionOptions};
 use forebay_proto::nfs4::{LockType, Stateid, Status};
 
-use crate::{common::{HANG_TIMEOUT, ops}, farm::{Farm, done}, members::{delegations::three_nodes, restore::stateid}};
+use crate::{
+    common::{HANG_TIMEOUT, ops},
+    farm::{Farm, done},
+    members::{delegations::three_nodes, restore::stateid},
+};
 
 /// Writes to a file until the node has its lease again. Returns `None` if the session has ended.
 async fn write(session: &Session, file: &str, stateid: Stateid, text: &'static str) -> Option<Status> {

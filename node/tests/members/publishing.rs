@@ -6,11 +6,7 @@ use std::{fs, path::PathBuf};
 use forebay_client::Session;
 use forebay_proto::nfs4::{LockType, Op, OpReply, Stateid, Status};
 
-use crate::{
-    common::{ops::*, run_retrying},
-    farm::Farm,
-    members::growth::{forebay, restore},
-};
+use crate::{common::{ops::*, run_retrying}, farm::Farm, members::growth::forebay};
 
 /// One node or three. `/tree/sub` is also served as `/sub`.
 fn overlapping(nodes: usize) -> Farm {
@@ -73,35 +69,6 @@ async fn file_has_one_content_and_one_set_of_locks_in_all_exports() {
             assert_eq!(last(&other, "/sub/file", lockt("tester", LockType::Read, offset, 1)).await.status(), expected);
         }
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lock_from_before_finalisation_conflicts_in_all_exports_afterwards() {
-    let mut farm = Farm::new(0).with_seeds(3);
-    restore(&farm).await;
-    fs::create_dir(path(&farm, "sub")).unwrap();
-    fs::write(path(&farm, "sub/file"), "").unwrap();
-    (0..3).for_each(|node| farm.start(node));
-    farm.wait_for_ring();
-    farm.wait_for_voters();
-    assert!(farm.export(0, &["add", &format!("/sub={},no_root_squash", farm.source_url("/tree/sub"))]).0);
-    let (holder, other) = (farm.client(0, "holder").await, farm.client(1, "other").await);
-    assert_eq!(try_lock(&holder, "/tree/sub/file").await, Status::Ok);
-    assert_eq!(try_lock(&other, "/tree/sub/file").await, Status::Denied);
-    let rules = ["set", "/sub", "127.0.0.0/8(rw,no_root_squash),10.0.0.0/8(ro)"];
-    assert!(matches!(farm.export(0, &rules), (false, why) if why.contains("forebay upgrade finalize")));
-
-    farm.wait("the upgrade is finalised", || forebay(&farm, 1, &["upgrade", "finalize"]).0);
-    assert!(farm.export(0, &rules).0);
-    for path in ["/sub/file", "/tree/sub/file"] {
-        assert_eq!(try_lock(&other, path).await, Status::Denied, "{path}");
-    }
-    let opened = value!([last(&holder, "/tree/sub/file", open_fh("opener", BOTH, 0)).await], Open);
-
-    let again = last(&holder, "/tree/sub/file", lock(opened.stateid, "locker", LockType::Write, 0, 10)).await;
-    let OpReply::Lock(forebay_proto::nfs4::ops::lock::LockReply::Ok(stateid)) = again else { panic!("{again:?}") };
-    assert_eq!(last(&holder, "/tree/sub/file", locku(stateid, 0, 10)).await.status(), Status::Ok);
-    assert_eq!(try_lock(&other, "/sub/file").await, Status::Ok);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -13,10 +13,10 @@ use bytes::{Buf, BufMut, Bytes, BytesMut, buf::Limit};
 use super::keys::{ClusterId, FileKey, NodeId, RingEpoch, Version};
 use crate::xdr::{Opaque, Reader, Writer, Xdr, XdrError, xdr_enum, xdr_struct, xdr_union};
 
-/// The newest supported protocol version. Version 2 adds [`PeerOp::Want`].
+/// The newest supported protocol version.
 pub const NEWEST: u32 = 2;
 /// The oldest supported version. Rolling upgrades need the previous version until every node has the next.
-pub const OLDEST: u32 = 1;
+pub const OLDEST: u32 = 2;
 /// Maximum payload of one reply: a whole chunk.
 pub const PAYLOAD_MAX: u32 = 1 << 20;
 /// Maximum size of the description of how to fetch a chunk: export name, user and groups, filehandle and attributes.
@@ -103,7 +103,7 @@ xdr_union! {
         2 => Cancel,
         /// A liveness check.
         3 => Ping,
-        /// Reads part of a chunk, which the stripe owner fetches from the source on a miss. Requires version 2.
+        /// Reads part of a chunk, which the stripe owner fetches from the source on a miss.
         4 => Want(Want),
     }
 }

@@ -13,7 +13,7 @@ use axum::http::StatusCode;
 use forebay_cache::manage::progress::{Failure, Totals};
 use forebay_meta::{
     Command,
-    state::{Bytes, Feature, JobChange, JobRecord, Reply},
+    state::{Bytes, JobChange, JobRecord, Reply},
 };
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -69,10 +69,6 @@ pub struct Job {
 
 pub fn unix_seconds() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
-}
-
-pub(super) fn are_enabled(admin: &Admin) -> bool {
-    admin.server.plane.read(|state| state.supports(Feature::CacheJobs))
 }
 
 /// The pins whose last run has failed for some files.

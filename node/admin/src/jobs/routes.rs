@@ -11,7 +11,7 @@ use forebay_meta::state::JobChange;
 use serde::{Deserialize, Serialize};
 
 pub use super::pins::PREFIX as PIN_PREFIX;
-use super::{Job, are_enabled, pins::normalize};
+use super::{Job, pins::normalize};
 use crate::{
     audit::Subject,
     cache::{Refusal, Task, Verb},
@@ -58,9 +58,6 @@ pub(crate) async fn add(
             return Err(Refusal(StatusCode::BAD_REQUEST, format!("a job's name has {rule}")));
         }
         let conflict = |reason: String| Err(Refusal(StatusCode::CONFLICT, reason));
-        if !are_enabled(admin) {
-            return conflict("background jobs are disabled until `forebay upgrade finalize`".into());
-        }
         queries.jobs.validate(Verb::Warm, &request)?;
         request.request.paths = request.request.paths.iter().map(|path| normalize(path)).collect();
         let before = Job::find(admin, &name);

@@ -56,8 +56,8 @@ pub fn merge(
         }),
         takes_token: false,
         nodes,
-        served: reports.iter().fold(Tiers::default(), |sum, report| report.served.plus(sum)).settle(),
-        history: net_of_peers(reports.iter().fold(History::default(), |sum, report| add(sum, &report.history))),
+        served: reports.iter().fold(Tiers::default(), |sum, report| report.served.plus(sum)),
+        history: reports.iter().fold(History::default(), |sum, report| add(sum, &report.history)),
         exports: exports(&reports),
         sources,
         slowest: slowest(&reports),
@@ -99,13 +99,6 @@ fn add(sum: History, other: &History) -> History {
     History { served, ..sum }
 }
 
-/// Subtracts `passed` from `peer` in each time step, so that data fetched for another node is counted only once.
-fn net_of_peers(mut history: History) -> History {
-    let Tiers { peer, passed, .. } = &mut history.served;
-    peer.iter_mut().zip(std::mem::take(passed)).for_each(|(peer, passed)| *peer = peer.saturating_sub(passed));
-    history
-}
-
 fn exports(reports: &[NodeReport]) -> Vec<ExportView> {
     let mut all: BTreeMap<&str, ExportView> = BTreeMap::new();
     for export in reports.iter().flat_map(|report| &report.exports) {
@@ -114,7 +107,7 @@ fn exports(reports: &[NodeReport]) -> Vec<ExportView> {
             .or_insert_with(|| ExportView { name: export.name.clone(), ..ExportView::default() });
         sum.served = sum.served.plus(export.served);
     }
-    all.into_values().map(|export| ExportView { served: export.served.settle(), ..export }).collect()
+    all.into_values().collect()
 }
 
 fn sources(reports: &[NodeReport]) -> Vec<SourceView> {
@@ -221,8 +214,7 @@ mod tests {
 
     /// The report of a node that serves 100 bytes per second.
     fn node_report(node: u64) -> NodeReport {
-        // Half of what it fetched from the source was for its peer.
-        let served = Tiers { ram: 80, peer: 10, source: 10, passed: 5, ..Tiers::default() };
+        let served = Tiers { ram: 80, peer: 5, source: 10, ..Tiers::default() };
         let budget = BudgetView {
             used: 2.0,
             baseline: Some(1.0),

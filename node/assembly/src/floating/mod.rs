@@ -17,7 +17,7 @@ use std::{
 };
 
 use forebay_cluster::control::ThisNode;
-use forebay_meta::state::{ADDRESSES_MAX, AddressChange, AddressOffer, Feature, State};
+use forebay_meta::state::{ADDRESSES_MAX, AddressChange, AddressOffer, State};
 use forebay_server::server::Server;
 use forebay_telemetry::panics::permanent;
 use parking_lot::Mutex;
@@ -117,10 +117,7 @@ impl Floating {
                 ADDRESSES_MAX
             };
             let offer = AddressOffer::new(node.epoch, Arc::new(addresses), capacity);
-            if node.plane.read(|state| {
-                state.supports(Feature::FloatingAddresses)
-                    && state.floating_addresses().offers.get(&node.me) != Some(&offer)
-            }) {
+            if node.plane.read(|state| state.floating_addresses().offers.get(&node.me) != Some(&offer)) {
                 context::commit(node, AddressChange::Offer(node.me, offer)).await;
             }
             sleep(OFFER_INTERVAL).await;

@@ -19,12 +19,9 @@ use std::{
 
 use forebay_coherence::Expiry;
 use forebay_meta::state::FileKey;
-use forebay_vfs::{
-    Credentials, FileAttributes, FileKind, ObjectId, SOURCE_HANDLE_MAX, SourceError, SourceFsid, SourceHandle,
-    remote::{AttributeSource, Health, LookupOptions, LookupResult, LookupTarget, ObjectInfo},
-};
+use forebay_vfs::{Credentials, FileAttributes, FileKind, ObjectId, SourceError, SourceFsid, SourceHandle, remote::{AttributeSource, Health, LookupOptions, LookupResult, LookupTarget, ObjectInfo}};
 use parking_lot::Mutex;
-use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
+use xxhash_rust::xxh3::xxh3_64;
 
 pub use self::horizons::FileHorizons;
 use self::{horizons::Horizons, permissions::Refusals, reports::RecentReports, root::Roots, table::Table};
@@ -34,14 +31,14 @@ use crate::{
     dentries::{DentryBudget, DentryCache},
     file::{self, AccessOverflow, CachedFile, FileIdentity, Observation, RequestStamp},
     for_client,
+    key::ObjectKeys,
     policy::{OPEN_VALIDITY, is_stable, version_of},
     source_clock::Witness,
 };
 
 pub(crate) struct AttributeCache {
     context: Arc<Context>,
-    /// The hash seed for object keys, derived from the source's URL.
-    seed: u64,
+    keys: ObjectKeys,
     pub(crate) table: Table,
     roots: Roots,
     pub(crate) horizons: Horizons,
@@ -67,7 +64,7 @@ impl AttributeCache {
         let options = context.options();
         Self {
             context,
-            seed: xxh3_64(url.as_bytes()),
+            keys: ObjectKeys::of_source(url),
             table: Table::new(options.objects_max()),
             roots: Roots::default(),
             horizons: Horizons::default(),
@@ -133,12 +130,7 @@ impl AttributeCache {
     }
 
     pub(crate) fn key_of(&self, id: &ObjectId) -> u128 {
-        let mut bytes = [0_u8; 8 + SOURCE_HANDLE_MAX];
-        let handle = id.handle.as_bytes();
-        bytes[..8].copy_from_slice(&id.fsid.0.to_be_bytes());
-        bytes[8..8 + handle.len()].copy_from_slice(handle);
-        // Truncated to the width of the cluster's file keys.
-        FileKey::of_digest(xxh3_128_with_seed(&bytes[..8 + handle.len()], self.seed)).to_u128()
+        self.keys.of(id).to_u128()
     }
 
     /// Completes a request's stamp with the arrival time and origin of the reply. A reply from the source is tentative

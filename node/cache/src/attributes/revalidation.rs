@@ -114,7 +114,7 @@ impl AttributeCache {
         let requested = match need {
             Freshness::Now => self.request_at_source(user, file).await,
             _ => match self.request_at_owner(user, file, (operation, need), lacks_only_data, began).await {
-                // The file owner's entry is stale, or it has applied the rule of an earlier release.
+                // The file owner's entry is stale.
                 Ok(validated) if is_too_old(&validated) => self.request_at_source(user, file).await,
                 requested => requested,
             },

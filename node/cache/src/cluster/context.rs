@@ -1,12 +1,6 @@
 //! What the cache of a cluster's node needs from the other nodes.
 
-use std::{
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::{Arc, atomic::{AtomicU64, Ordering}}, time::Duration};
 
 use forebay_coherence::coherence::Coherence;
 use forebay_meta::state::NodeId;
@@ -21,32 +15,29 @@ use super::{
 /// The number of chunks for which a recent fetch from a peer is recorded.
 const RECENT_SLOTS: usize = 32 << 10;
 
-pub(crate) type Condition = Box<dyn Fn() -> bool + Send + Sync>;
-
 /// The access of a [`CachedSource`] to the rest of its cluster.
 #[derive(Clone)]
 pub struct ClusterContext {
     /// The source, with requests routed through file owners.
     pub source: Arc<ClusterSource>,
     pub chunks: Arc<dyn ChunkPeers>,
-    pub(super) search: Arc<Search>,
-    /// Without it, nodes exchange only whole chunks.
-    pub(crate) has_parts: Arc<OnceLock<Condition>>,
 
     /// Hashes of chunks that were recently fetched from peers. A chunk that is fetched again is also cached on NVMe.
     recent: Arc<[AtomicU64]>,
 }
 
 impl ClusterContext {
-    pub(crate) fn search_in(&self, cache: &Arc<forebay_store::Cache>) {
-        self.search.own.get_or_init(|| cache.clone());
-    }
-
-    pub fn new(source: Arc<ClusterSource>, chunks: Arc<dyn ChunkPeers>) -> Self {
+    /// `direct` is the export's connection to its source.
+    pub fn new(
+        name: (&str, &str),
+        direct: Arc<dyn forebay_vfs::remote::RemoteSource>,
+        coherence: Arc<Coherence>,
+        chunks: Arc<dyn ChunkPeers>,
+        cache: Arc<forebay_store::Cache>,
+    ) -> Self {
+        let search = Search::new(coherence.clone(), chunks.clone(), cache);
         let recent = (0..RECENT_SLOTS).map(|_| AtomicU64::new(0)).collect();
-        let search = Search::new(source.coherence().clone(), chunks.clone());
-        source.search_with(search.clone());
-        Self { source, chunks, search, has_parts: Arc::default(), recent }
+        Self { source: ClusterSource::new(direct, coherence, name, search), chunks, recent }
     }
 
     pub fn coherence(&self) -> &Arc<Coherence> {
@@ -66,9 +57,5 @@ impl ClusterContext {
         let hash = xxhash_rust::xxh3::xxh3_64(&bytes).max(1);
         let slot = &self.recent[(hash % RECENT_SLOTS as u64) as usize];
         slot.swap(hash, Ordering::Relaxed) == hash
-    }
-
-    pub fn fetch_parts_while(&self, condition: impl Fn() -> bool + Send + Sync + 'static) {
-        let _ = self.has_parts.set(Box::new(condition));
     }
 }

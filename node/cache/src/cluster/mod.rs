@@ -1,7 +1,6 @@
 //! The cache as one node of a cluster: its requests to file and stripe owners.
 
 pub(crate) mod context;
-pub mod handoff;
 mod layout;
 mod ownership;
 mod pace;

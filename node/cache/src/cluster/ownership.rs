@@ -68,10 +68,6 @@ impl Ownership for ClusterContext {
         self.coherence().ring_size().unwrap_or(1)
     }
 
-    fn has_parts(&self) -> bool {
-        self.has_parts.get().is_some_and(|has_parts| has_parts())
-    }
-
     fn source(&self) -> &Arc<dyn RemoteSource> {
         self.source.direct()
     }
@@ -100,13 +96,13 @@ impl Ownership for ClusterContext {
                 return OwnerFetch::Mine;
             };
             if chunk.is_stable
-                && let Some(bytes) = self.search.fetch_nearby(node, chunk.key, chunk.length()).await
+                && let Some(bytes) = self.source.search.fetch_nearby(node, chunk.key, chunk.length()).await
             {
                 return OwnerFetch::Data { bytes, is_counted: false, is_repeated: self.record_peer_fetch(&chunk.key) };
             }
             match self.want(ctx, chunk, node, counters).await {
                 PeerFetch::Here(bytes) => {
-                    self.search.cross_zone.count(node, bytes.len());
+                    self.source.search.cross_zone.count(node, bytes.len());
                     return OwnerFetch::Data {
                         bytes,
                         is_counted: true,
@@ -127,7 +123,7 @@ impl Ownership for ClusterContext {
         let fetched = tokio::time::timeout(self.hedge_after(node), fetched).await;
         match checked(length, fetched.unwrap_or(PeerFetch::Late), counters) {
             PeerFetch::Here(part) => {
-                self.search.cross_zone.count(node, part.len());
+                self.source.search.cross_zone.count(node, part.len());
                 PartFetch::Data(part)
             }
             PeerFetch::Miss | PeerFetch::Elsewhere => PartFetch::Miss,
@@ -142,6 +138,7 @@ impl Ownership for ClusterContext {
     async fn fetch_from_any_peer(&self, chunk: &ChunkSpec) -> Option<Bytes> {
         let (ChunkKey { file, version, index }, length) = (chunk.key, chunk.length() as u32);
         let found = self
+            .source
             .search
             .fetch(&[Wanted { file, index, version: Some((version, length)) }], Among::Others, length)
             .await
@@ -205,7 +202,7 @@ impl ClusterContext {
         if fetched != PeerFetch::Miss {
             return fetched;
         }
-        // The peer runs an earlier release, or the fill request did not fit in the frame. Request the fill separately.
+        // The fill request did not fit in the frame, so it is sent separately.
         match self.coherence().request(node, self.source.name(), fill_request()).await {
             Ok(Response::Pulled(true)) => self.fetch_cached(node, chunk, is_readahead, counters).await,
             Ok(Response::Refused(_)) => PeerFetch::Elsewhere,

@@ -8,7 +8,6 @@ use forebay_coherence::{
 use forebay_meta::state::NodeId;
 use forebay_vfs::remote::{AttributeSource, Data, LookupResult, LookupTarget, ObjectInfo, OwnerGrant};
 
-use crate::policy::version_of;
 
 /// A grant from a file owner, with the request that it answers.
 #[derive(Debug)]
@@ -60,9 +59,7 @@ fn object_info(node: NodeId, found: ObjectReply, pending: Option<Arc<PendingGran
     let ObjectReply { id, grant, access, data } = found;
     let attributes_from = origin_of(node, &grant, pending);
     let size = grant.attributes.size;
-    // Release 0.1.0 may have cached zeros for small files. Its data is recognised by a different version ID.
-    let is_same_id = !grant.is_stable || grant.content == version_of(&grant.attributes);
-    let data = data.filter(|_| is_same_id).map(|bytes| Data { eof: bytes.len() as u64 >= size, bytes });
+    let data = data.map(|bytes| Data { eof: bytes.len() as u64 >= size, bytes });
     ObjectInfo { id, attributes: grant.attributes, access, data, attributes_from }
 }
 

@@ -98,8 +98,7 @@ struct Holder {
 pub(crate) struct Search {
     coherence: Arc<Coherence>,
     peers: Arc<dyn ChunkPeers>,
-    /// This node's cache. It is set with that of the export, because `ClusterContext::new` takes none.
-    pub(super) own: std::sync::OnceLock<Arc<Cache>>,
+    own: Arc<Cache>,
     /// The nodes that have failed to respond. Each has a task that probes it.
     silent: Mutex<HashSet<NodeId>>,
     /// The nodes that have been late with a chunk, each with the time until which it is left out.
@@ -108,16 +107,9 @@ pub(crate) struct Search {
 }
 
 impl Search {
-    pub(super) fn new(coherence: Arc<Coherence>, peers: Arc<dyn ChunkPeers>) -> Arc<Self> {
+    pub(super) fn new(coherence: Arc<Coherence>, peers: Arc<dyn ChunkPeers>, own: Arc<Cache>) -> Arc<Self> {
         let cross_zone = CrossZoneMeter::new(coherence.clone());
-        Arc::new(Self {
-            coherence,
-            peers,
-            own: Default::default(),
-            silent: Mutex::default(),
-            slow: Mutex::default(),
-            cross_zone,
-        })
+        Arc::new(Self { coherence, peers, own, silent: Mutex::default(), slow: Mutex::default(), cross_zone })
     }
 
     /// Fetches those chunks that a node has and that are no longer than `length_max`, each with its version.
@@ -127,7 +119,7 @@ impl Search {
         among: Among,
         length_max: u32,
     ) -> Vec<Option<(u64, Bytes)>> {
-        let cache = self.own.get().filter(|_| among == Among::All);
+        let cache = Some(&self.own).filter(|_| among == Among::All);
         let fetch = async |(wanted, others): (&Wanted, Vec<Holder>)| {
             let own = cache.and_then(|cache| wanted.find_in(cache)).map(|held| wanted.at(self.coherence.me(), held));
             for Holder { node, key, length } in
@@ -152,7 +144,7 @@ impl Search {
 
     async fn fetch_from(&self, node: NodeId, key: ChunkKey, length: u64) -> Option<Bytes> {
         if node == self.coherence.me() {
-            return self.own.get()?.get_for_transfer(&key).await;
+            return self.own.get_for_transfer(&key).await;
         }
         let fetched = self.peers.fetch(node, self.coherence.epoch(), key, length, false);
         match tokio::time::timeout(hedge_after(&*self.peers, node), fetched).await {
@@ -182,9 +174,7 @@ impl Search {
         }
         let ask = async |(node, positions): (NodeId, Vec<usize>)| {
             let request = Holdings(positions.iter().map(|at| wanted[*at]).collect());
-            // An earlier release cannot say, so it is tried for what it has owned recently.
-            let assumed = || request.0.iter().map(|it| it.version.filter(|_| recent(it).contains(&node))).collect();
-            (node, positions, self.ask(node, &request).await.unwrap_or_else(assumed))
+            (node, positions, self.ask(node, &request).await)
         };
         let mut replies: FuturesUnordered<_> = by_node.into_iter().filter(|it| self.responds(it.0)).map(ask).collect();
         while let Some((node, positions, reply)) = replies.next().await {
@@ -199,22 +189,17 @@ impl Search {
         holders
     }
 
-    /// `Ok(None)` if the node does not know the request.
-    async fn call(&self, node: NodeId, request: &Holdings) -> Result<Option<Held>, CallError> {
-        let timeout = hedge_after(&*self.peers, node);
-        match rpc::call_with_timeout(&**self.coherence.control(), node, request, timeout).await {
-            Err(error) if error.is_unknown_topic() => Ok(None),
-            reply => reply.map(Some),
-        }
+    async fn call(&self, node: NodeId, request: &Holdings) -> Result<Held, CallError> {
+        rpc::call_with_timeout(&**self.coherence.control(), node, request, hedge_after(&*self.peers, node)).await
     }
 
     /// As [`Search::call`]. A node that fails to respond has nothing, and becomes silent.
-    async fn ask(self: &Arc<Self>, node: NodeId, request: &Holdings) -> Option<Held> {
+    async fn ask(self: &Arc<Self>, node: NodeId, request: &Holdings) -> Held {
         self.call(node, request).await.unwrap_or_else(|_| {
             if self.silent.lock().insert(node) {
                 tokio::spawn(Self::probe(Arc::downgrade(self), node));
             }
-            Some(Vec::new())
+            Vec::new()
         })
     }
 

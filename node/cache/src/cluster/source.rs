@@ -15,25 +15,9 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use forebay_coherence::{
-    SourceVersion,
-    coherence::{Coherence, ExportCache, PendingGrant, Route},
-    intent::WriteIntent,
-    messages::{FileRequest, LookupReply, Response, TARGETS_MAX},
-    shared_intent::SharedIntents,
-};
+use forebay_coherence::{SourceVersion, coherence::{Coherence, PendingGrant, Route}, intent::WriteIntent, messages::{FileRequest, LookupReply, Response, TARGETS_MAX}, shared_intent::SharedIntents};
 use forebay_meta::state::{FileKey, NodeId};
-use forebay_vfs::{
-    FileAttributes, NewObject, ObjectId, SeekWhat, SetAttributes, SourceError, SpaceAttributes, XattrSet,
-    acl::{Acl, AclModel},
-    referral::Referral,
-    remote::{
-        AttributeSource, Committed, CreateResult, DataRead, DirectoryChange, Health, LookupOptions, LookupResult,
-        LookupTarget, ObjectInfo, OpenPin, Page, PageEntry, Purpose, RemoteSource, RequestContext, SourceLoad, WccData,
-        Written,
-        relink::{Relink, Relinked},
-    },
-};
+use forebay_vfs::{FileAttributes, NewObject, ObjectId, SeekWhat, SetAttributes, SourceError, SpaceAttributes, XattrSet, acl::{Acl, AclModel}, referral::Referral, remote::{AttributeSource, Committed, CreateResult, DataRead, DirectoryChange, Health, LookupOptions, LookupResult, LookupTarget, ObjectInfo, OpenPin, Page, PageEntry, Purpose, RemoteSource, RequestContext, SourceLoad, WccData, Written, relink::{Relink, Relinked}}};
 
 use self::intents::end_all;
 use super::{
@@ -41,6 +25,7 @@ use super::{
     search::Search,
 };
 use crate::{
+    key::ObjectKeys,
     lookup_marks::PREFETCH_MARK,
     policy::{changed_within, version_of},
 };
@@ -67,9 +52,8 @@ pub struct ClusterSource {
     name: String,
     /// The write intents that WRITEs of one file share.
     writes: SharedIntents,
-    /// The export's cache, which computes object keys. Set after the cache is constructed.
-    cache: std::sync::OnceLock<std::sync::Weak<dyn ExportCache>>,
-    search: std::sync::OnceLock<Arc<Search>>,
+    keys: ObjectKeys,
+    pub(super) search: Arc<Search>,
     /// Small files whose data has just come from another node instead of the source.
     found: quick_cache::sync::Cache<u128, ()>,
 }
@@ -92,24 +76,22 @@ impl ClusterSource {
     /// Wraps `direct`, the export's connection to its source. The cluster-wide name includes `url`, so nodes share
     /// nothing while they have different URLs for an export: a filehandle of one source means something else at the
     /// other.
-    pub fn new(direct: Arc<dyn RemoteSource>, coherence: Arc<Coherence>, (export, url): (&str, &str)) -> Arc<Self> {
+    pub(super) fn new(
+        direct: Arc<dyn RemoteSource>,
+        coherence: Arc<Coherence>,
+        (export, url): (&str, &str),
+        search: Arc<Search>,
+    ) -> Arc<Self> {
         // The name is unambiguous, because a URL contains no space.
         let name = format!("{export} {url}");
-        let (writes, cache) = (SharedIntents::default(), std::sync::OnceLock::new());
+        let (writes, keys) = (SharedIntents::default(), ObjectKeys::of_source(url));
         let found = quick_cache::sync::Cache::with_weighter(1, TARGETS_MAX as u64, quick_cache::UnitWeighter);
-        Arc::new(Self { direct, coherence, name, writes, cache, search: std::sync::OnceLock::new(), found })
+        Arc::new(Self { direct, coherence, name, writes, keys, search, found })
     }
 
     /// The source's cluster-wide name.
     pub fn name(&self) -> &str {
         &self.name
-    }
-
-    /// Registers the export's cache. Requests fail until this has been called.
-    pub fn serve(&self, cache: &Arc<dyn ExportCache>) {
-        self.coherence.register(&self.name, cache);
-        // An export has one cache, so this is set only once.
-        let _ = self.cache.set(Arc::downgrade(cache));
     }
 
     pub fn direct(&self) -> &Arc<dyn RemoteSource> {
@@ -120,9 +102,8 @@ impl ClusterSource {
         &self.coherence
     }
 
-    fn key(&self, object: &ObjectId) -> Result<FileKey> {
-        let cache = self.cache.get().and_then(std::sync::Weak::upgrade);
-        cache.map(|cache| cache.key(object)).ok_or(SourceError::Unavailable)
+    fn key(&self, object: &ObjectId) -> FileKey {
+        self.keys.of(object)
     }
 
     /// Reports attributes that the source has returned, so that no node serves an older version afterwards.
@@ -130,9 +111,9 @@ impl ClusterSource {
         let now = crate::wall_clock();
         let version = |(id, attributes): (&ObjectId, &FileAttributes)| {
             let is_recent = changed_within(attributes, RECENT_CHANGE, now);
-            Some(SourceVersion::new(self.key(id).ok()?, version_of(attributes), is_recent))
+            SourceVersion::new(self.key(id), version_of(attributes), is_recent)
         };
-        let versions = objects.into_iter().filter_map(version).collect();
+        let versions = objects.into_iter().map(version).collect();
         self.coherence.report(&self.name, versions).await;
     }
 
@@ -184,8 +165,7 @@ impl ClusterSource {
         let mut calls = Vec::with_capacity(targets.len());
         for (index, target) in targets {
             let (LookupTarget::Object(id) | LookupTarget::Name(id, _)) = target;
-            let pending =
-                self.key(id).ok().and_then(|key| self.coherence.begin_request(key)).ok_or(Fallback::Source)?;
+            let pending = self.coherence.begin_request(self.key(id)).ok_or(Fallback::Source)?;
             calls.push((*index, (*target).clone(), Arc::new(pending)));
         }
         let targets = calls.iter().map(|(_, target, pending)| (target.clone(), pending.number)).collect();
@@ -201,11 +181,9 @@ impl ClusterSource {
             Some(Ok(Response::Seen(replies))) if replies.len() == calls.len() => {
                 let data = replies.iter().flatten().filter_map(|reply| reply.object.as_ref().ok()?.data.as_ref());
                 let bytes: usize = data.map(Bytes::len).sum();
-                self.search
-                    .get()
-                    .filter(|_| bytes > 0)
-                    .into_iter()
-                    .for_each(|search| search.cross_zone.count(node, bytes));
+                if bytes > 0 {
+                    self.search.cross_zone.count(node, bytes);
+                }
                 let results = calls.into_iter().zip(replies);
                 let convert =
                     |((index, target, pending), reply): (
@@ -240,7 +218,7 @@ impl ClusterSource {
         opts: LookupOptions,
     ) -> Option<Result<LookupResult>> {
         let (LookupTarget::Object(id) | LookupTarget::Name(id, _)) = target;
-        let key = self.key(id).ok()?;
+        let key = self.key(id);
         for _ in 0..OWNER_ATTEMPTS {
             let Route::At(node) = self.coherence.route(key) else { return None };
             match self.query_owner(ctx, node, &[(0, target)], opts).await {
@@ -262,7 +240,7 @@ impl ClusterSource {
     ) -> Result<Vec<Result<LookupResult>>> {
         let changing = |target: &LookupTarget| {
             let (LookupTarget::Object(id) | LookupTarget::Name(id, _)) = target;
-            self.key(id).is_ok_and(|key| self.coherence.is_changing(key))
+            self.coherence.is_changing(self.key(id))
         };
         let changing: Vec<bool> = targets.iter().map(changing).collect();
         if let [target] = targets {
@@ -317,7 +295,7 @@ impl ClusterSource {
             LookupTarget::Object(id) => (id, None),
             LookupTarget::Name(id, name) => (id, Some(&name[..])),
         };
-        self.key(id).is_ok_and(|key| self.coherence.can_expose(key, name))
+        self.coherence.can_expose(self.key(id), name)
     }
 
     /// Waits while the source may show a mutation that no other node knows of. A short wait serves the client better
@@ -377,7 +355,7 @@ impl RemoteSource for ClusterSource {
             std::collections::BTreeMap::new();
         for (index, target) in targets.iter().enumerate() {
             let (LookupTarget::Object(id) | LookupTarget::Name(id, _)) = target;
-            let owner = match self.coherence.route(self.key(id)?) {
+            let owner = match self.coherence.route(self.key(id)) {
                 Route::At(node) => Some(node),
                 Route::Mine | Route::Nobody => None,
             };
@@ -406,11 +384,11 @@ impl RemoteSource for ClusterSource {
     }
 
     fn data_holders(&self, file: &ObjectId, offset: u64) -> Vec<NodeId> {
-        self.key(file).map_or_else(|_| Vec::new(), |key| self.coherence.data_holders(key, offset))
+        self.coherence.data_holders(self.key(file), offset)
     }
 
     fn shared_key(&self, object: &ObjectId) -> Option<FileKey> {
-        self.key(object).ok()
+        Some(self.key(object))
     }
 
     async fn parent(&self, ctx: &RequestContext, dir: &ObjectId) -> Result<ObjectInfo> {
@@ -445,7 +423,7 @@ impl RemoteSource for ClusterSource {
         data: Bytes,
         stable: bool,
     ) -> Result<Written> {
-        let key = self.key(file)?;
+        let key = self.key(file);
         let mutation = self.direct.write(ctx, file, offset, data, stable);
         let after = |reply: &Written| reply.changed.attributes.clone();
         match self.coherence.route(key) {
@@ -458,12 +436,11 @@ impl RemoteSource for ClusterSource {
     async fn commit(&self, ctx: &RequestContext, file: &ObjectId) -> Result<Committed> {
         let committed = self.direct.commit(ctx, file).await;
         // COMMIT usually precedes a close, after which other clients read the file, so the shared intent ends now.
-        if let Ok(key) = self.key(file) {
-            self.writes.finish(key);
-            // The file owner caches the attributes.
-            if let (Ok(committed), Route::Mine) = (&committed, self.coherence.route(key)) {
-                self.report([(file, &committed.attributes)]).await;
-            }
+        let key = self.key(file);
+        self.writes.finish(key);
+        // The file owner caches the attributes.
+        if let (Ok(committed), Route::Mine) = (&committed, self.coherence.route(key)) {
+            self.report([(file, &committed.attributes)]).await;
         }
         committed
     }
@@ -589,7 +566,7 @@ impl RemoteSource for ClusterSource {
         verifier: u64,
         bytes: u32,
     ) -> Result<Page> {
-        let key = self.key(dir)?;
+        let key = self.key(dir);
         let pending = match self.coherence.route(key) {
             Route::At(node) => self.coherence.begin_request(key).map(|pending| (node, pending)),
             Route::Mine | Route::Nobody => None,

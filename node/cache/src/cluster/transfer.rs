@@ -1,10 +1,11 @@
-//! Transfers of stored chunks between nodes: second copies of reused and pinned data, and the disk of a node that leaves.
+//! Transfers of chunks between nodes: second copies of reused and pinned data, and the cache of a node that leaves.
 //!
 //! The sender offers a list. The receiver fetches what it wants at the lowest priority, and responds once that is
 //! queued for its disk, and the sender [yields](super::pace) to clients. A transfer is best effort. A late or repeated one is
 //! harmless, because the content of a chunk key never changes.
 
 mod copies;
+mod previous_release;
 #[cfg(test)]
 mod tests;
 
@@ -24,12 +25,13 @@ use forebay_cluster::{
 };
 use forebay_coherence::coherence::Coherence;
 use forebay_meta::state::NodeId;
-use forebay_store::{Cache, ChunkKey, Claim, Placement, StoredChunk};
+use forebay_store::{Cache, ChunkKey, Claim, Placement, ResidentChunk, StoredChunk};
 use futures_util::{StreamExt as _, future::join_all, stream};
 use metrics::{Counter, counter};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use self::previous_release::RamOffer;
 use super::{
     layout::{CrossZoneMeter, Layout, place_of},
     pace::Pace,
@@ -58,10 +60,13 @@ struct Offered {
     length: u32,
     export: u64,
     expires: Option<u64>,
-    /// The position in [`claims`], so that a later release can add claims. Chunks with an unknown one are skipped.
+    /// [`IN_RAM`], or the position in [`claims`], so that a later release can add claims. Chunks with an unknown one are skipped.
     claim: u8,
     idle: u16,
 }
+
+/// The claim of a chunk of a node without NVMe. The receiver keeps it in RAM too.
+const IN_RAM: u8 = 4;
 
 fn claims(idle: u16) -> [Claim; 4] {
     [Claim::ReadOnce { idle }, Claim::Reused { idle }, Claim::Copy, Claim::HotCopy]
@@ -73,6 +78,10 @@ impl Offered {
         let idle = if let Claim::ReadOnce { idle } | Claim::Reused { idle } = claim { idle } else { 0 };
         let claim = claims(idle).iter().position(|known| *known == claim).unwrap_or(0) as u8;
         Self { file, version, index, length, export, expires, claim, idle }
+    }
+
+    fn in_ram(ResidentChunk { key: ChunkKey { file, version, index }, length, expires }: ResidentChunk) -> Self {
+        Self { file, version, index, length, export: 0, expires, claim: IN_RAM, idle: 0 }
     }
 
     fn claim(&self) -> Option<Claim> {
@@ -144,8 +153,6 @@ struct Outbox {
     offers: BTreeMap<NodeId, (Vec<Offered>, u64)>,
     /// The nodes that have failed or refused an offer. They get no more while others remain.
     failed: BTreeSet<NodeId>,
-    /// The nodes of an earlier release. Their chunks go to no other node.
-    unable: BTreeSet<NodeId>,
     /// The bytes that receivers have taken in this pass.
     taken_bytes: u64,
     pace: Pace,
@@ -154,9 +161,6 @@ struct Outbox {
 impl Outbox {
     /// Returns whether the offers should be sent now.
     fn add(&mut self, to: NodeId, chunk: Offered) -> bool {
-        if self.unable.contains(&to) {
-            return false;
-        }
         let (chunks, bytes) = self.offers.entry(to).or_default();
         chunks.push(chunk);
         *bytes += u64::from(chunk.length);
@@ -183,9 +187,13 @@ impl Transfers {
     }
 
     /// The handlers to register, with which other nodes search this one's cache and offer it chunks.
-    pub fn handlers(self: &Arc<Self>) -> [(Topic, Arc<dyn Handler>); 2] {
+    pub fn handlers(self: &Arc<Self>) -> [(Topic, Arc<dyn Handler>); 3] {
         let holdings = rpc::handler::<Holdings, _>(Arc::new(HoldingsService(self.cache.clone())));
-        [(Holdings::TOPIC, holdings), (Offer::TOPIC, rpc::handler::<Offer, _>(self.clone()))]
+        [
+            (Holdings::TOPIC, holdings),
+            (Offer::TOPIC, rpc::handler::<Offer, _>(self.clone())),
+            (RamOffer::TOPIC, rpc::handler::<RamOffer, _>(self.clone())),
+        ]
     }
 
     /// `None` unless this node is leaving or is moving its data out.
@@ -207,19 +215,32 @@ impl Transfers {
         is_complete
     }
 
-    /// Passes over the stores until no receiver fails in a pass, or the ring has no other node.
+    /// Whether the node has an NVMe store. Otherwise it moves the chunks in its RAM.
+    pub fn has_store(&self) -> bool {
+        self.cache.has_store()
+    }
+
+    /// The chunks to move, in batches.
+    fn offers(&self) -> impl Iterator<Item = Vec<Offered>> + Send {
+        let stored = self.cache.by_value().map(|batch| batch.iter().map(|it| Offered::new(it, it.claim())).collect());
+        stored.chain((!self.has_store()).then(|| self.cache.in_ram().into_iter().map(Offered::in_ram).collect()))
+    }
+
+    /// Passes over the cache until no receiver fails in a pass, or the ring has no other node.
     async fn offer_all(&self) -> bool {
         let (number, mut outbox) = (self.moves.fetch_add(1, Relaxed) + 1, Outbox::default());
-        *self.progress.lock() = Some(MoveProgress { done_bytes: 0, bytes: self.cache.stats().nvme.bytes });
+        let stats = self.cache.stats();
+        let bytes = if self.has_store() { stats.nvme.bytes } else { stats.ram.bytes };
+        *self.progress.lock() = Some(MoveProgress { done_bytes: 0, bytes });
         'pass: loop {
             let (failed_before, mut done_bytes) = (outbox.failed.len(), 0);
-            for batch in self.cache.by_value() {
+            for batch in self.offers() {
                 let Some(layout) = Layout::of(&self.coherence) else { return false };
                 for chunk in batch {
                     if self.moves.load(Relaxed) != number {
                         return false;
                     }
-                    let place = place_of(chunk.key.file, chunk.key.index);
+                    let place = place_of(chunk.file, chunk.index);
                     let Some(to) = layout.next_owner(place, |it| outbox.failed.contains(&it)) else {
                         if !std::mem::take(&mut outbox.failed).into_iter().any(|node| layout.is_serving(node)) {
                             return false;
@@ -229,7 +250,7 @@ impl Transfers {
                         tokio::time::sleep(RESUME_DELAY).await;
                         continue 'pass;
                     };
-                    if outbox.add(to, Offered::new(&chunk, chunk.claim())) {
+                    if outbox.add(to, chunk) {
                         self.advance(&mut done_bytes, &self.send_paced(&mut outbox, to).await);
                     }
                 }
@@ -237,9 +258,8 @@ impl Transfers {
             }
             self.advance(&mut done_bytes, &self.send(&mut outbox).await);
             if outbox.failed.len() == failed_before {
-                let is_complete = outbox.unable.is_empty();
-                self.progress.lock().iter_mut().filter(|_| is_complete).for_each(|it| it.done_bytes = it.bytes);
-                return is_complete;
+                self.progress.lock().iter_mut().for_each(|it| it.done_bytes = it.bytes);
+                return true;
             }
         }
     }
@@ -277,7 +297,7 @@ impl Transfers {
             loop {
                 let began = Instant::now();
                 let outcome = rpc::call(&**self.coherence.control(), to, &offer).await;
-                let is_final = outcome.as_ref().map_or_else(|error| error.is_unknown_topic(), Option::is_some);
+                let is_final = matches!(outcome, Ok(Some(_)));
                 // A node that lets the offer time out would hold up the others again.
                 match pauses.next().filter(|_| !is_final && began.elapsed() < Offer::TIMEOUT) {
                     Some(pause) => tokio::time::sleep(pause).await,
@@ -290,8 +310,6 @@ impl Transfers {
             if let Ok(Some(Acceptance { stored, taken_bytes })) = outcome {
                 outbox.taken_bytes = outbox.taken_bytes.saturating_add(taken_bytes);
                 accepted.extend(chunks.into_iter().zip(stored).map(|(chunk, is_stored)| Receipt { chunk, is_stored }));
-            } else if outcome.as_ref().is_err_and(|error| error.is_unknown_topic()) {
-                outbox.unable.insert(to);
             } else {
                 tracing::debug!(node = to.0, ?outcome, "a node has not taken the chunks that it was offered");
                 outbox.failed.insert(to);
@@ -302,8 +320,12 @@ impl Transfers {
 
     /// Returns the bytes taken, or `None` if the sender has not delivered a chunk that it still has.
     async fn receive(&self, from: NodeId, chunk: Offered) -> Option<u64> {
-        let (key, Some(claim)) = (chunk.key(), chunk.claim()) else { return Some(0) };
-        if !self.cache.wants(&key, claim) {
+        let (key, claim) = (chunk.key(), chunk.claim());
+        let is_wanted = match claim {
+            Some(claim) => self.cache.wants(&key, claim),
+            None => chunk.claim == IN_RAM && self.cache.contains(&key).is_none(),
+        };
+        if !is_wanted {
             return Some(0);
         }
         let bytes = match self.cache.peek(&key) {
@@ -318,8 +340,13 @@ impl Transfers {
             },
         };
         if bytes.len() == chunk.length as usize {
-            let placement = Placement { export: chunk.export, durable: true, pinned: false, expires: chunk.expires };
-            self.cache.receive(key, bytes, placement, claim).await;
+            let placement =
+                Placement { export: chunk.export, durable: claim.is_some(), pinned: false, expires: chunk.expires };
+            match claim {
+                Some(claim) => self.cache.receive(key, bytes, placement, claim).await,
+                // Only a pinned insert can fail.
+                None => drop(self.cache.insert(key, bytes, placement).await),
+            }
         }
         Some(chunk.length.into())
     }

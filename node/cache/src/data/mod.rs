@@ -456,7 +456,7 @@ impl DataCache {
         let (length, version) = (chunk_length(state.attributes.size, index), version_of(&state.attributes));
         let (epoch, size) = (state.epoch, state.attributes.size);
         drop(state);
-        let has_parts = is_divisible(size) && self.context.ownership.has_parts();
+        let has_parts = is_divisible(size);
         Some(ChunkTarget { key, epoch, length, version, intent: Intent::Read, fill: Fill::Read, has_parts })
     }
 
@@ -470,8 +470,6 @@ impl DataCache {
         reuse: Reuse,
         guard: impl Send + 'static,
     ) -> Plan {
-        // Parts from before the node has joined a cluster would make it ask its peers for the rest.
-        let reuse = if target.has_parts { reuse } else { Reuse::Nothing };
         let ((plan, leaders), mut guard) =
             (self.fetching.plan(&self.cache, target.scope(), wanted, reuse), Some(guard));
         for (run, mut leader) in leaders {

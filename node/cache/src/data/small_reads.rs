@@ -56,8 +56,8 @@ impl DataCache {
         touches < TOUCHES_TO_PROMOTE && self.cache.is_ram_full()
     }
 
-    /// Whether a miss with this many recent small reads bypasses the cache. That is so only while the nodes of a cluster
-    /// cannot exchange parts, so that it would cost a whole chunk.
+    /// Whether a miss with this many recent small reads bypasses the cache. That is so only for a file too large to
+    /// be cached in parts, where it would cost a whole chunk.
     pub(super) fn reads_exactly(&self, file: &CachedFile, target: &ChunkTarget, touches: u32) -> bool {
         touches < TOUCHES_TO_FETCH && !target.has_parts && !file.is_small()
     }

@@ -59,8 +59,6 @@ impl RequestStamp {
     /// one.
     pub(super) fn version(&self, attributes: &FileAttributes, nonce: u64) -> Version {
         match self.origin {
-            // The owner's ID is not used: release 0.1.0 computes another for small files, and may have cached zeros
-            // under it.
             ReplyOrigin::Owner { is_stable: true, .. } => Version::stable(attributes),
             ReplyOrigin::Owner { version_id, .. } => Version::tentative(version_id),
             _ if self.is_stable(attributes) => Version::stable(attributes),

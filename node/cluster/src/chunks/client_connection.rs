@@ -88,8 +88,6 @@ pub(super) struct ClientConnection {
     shared: Arc<PeerShared>,
     link: Arc<Link>,
     wire: Wire,
-    /// The negotiated protocol version.
-    version: u32,
     in_flight: HashMap<u64, InFlight>,
     partial: Option<PartialReply>,
     last_received: Instant,
@@ -102,12 +100,11 @@ pub(super) struct ClientConnection {
 impl ClientConnection {
     pub(super) fn new(shared: Arc<PeerShared>, link: Arc<Link>, established: Established) -> Self {
         let (in_flight, now) = (HashMap::new(), Instant::now());
-        let Established { wire, version, .. } = established;
+        let Established { wire, .. } = established;
         Self {
             shared,
             link,
             wire,
-            version,
             in_flight,
             partial: None,
             last_received: now,
@@ -180,7 +177,7 @@ impl ClientConnection {
                 self.last_received = Instant::now();
             }
             let (op, fill_started) = match fill {
-                Some((want, fill_started)) if self.version >= 2 => (PeerOp::Want(want), Some(fill_started)),
+                Some((want, fill_started)) => (PeerOp::Want(want), Some(fill_started)),
                 _ => (PeerOp::Fetch(fetch), None),
             };
             self.wire.push(frame(&Request { id, epoch, op }));

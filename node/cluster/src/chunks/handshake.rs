@@ -79,8 +79,6 @@ impl HandshakeError {
 pub(super) struct Established {
     pub(super) wire: Wire,
     pub(super) hello: Hello,
-    /// The highest protocol version that both sides support.
-    pub(super) version: u32,
 }
 
 /// Performs the client side of the handshake, expecting `node` at the other end.
@@ -104,11 +102,11 @@ pub(super) async fn connect(
         let local = hello(identity, node, epoch);
         wire.push(frame(&Greeting::Hello(local.clone())));
         let remote = read_greeting(&mut wire).await?;
-        let version = validate(identity, &local, &remote, &wire)?;
+        validate(identity, &local, &remote, &wire)?;
         if remote.from != node {
             return Err(HandshakeError::OtherNode(node));
         }
-        Ok(Established { wire: wire.finish_handshake(identity).map_err(HandshakeError::Tls)?, hello: remote, version })
+        Ok(Established { wire: wire.finish_handshake(identity).map_err(HandshakeError::Tls)?, hello: remote })
     };
     timeout(HANDSHAKE_TIMEOUT, handshake).await.unwrap_or(Err(HandshakeError::TimedOut))
 }
@@ -131,19 +129,16 @@ pub(super) async fn accept(
         let mut wire = Wire::new(stream);
         let remote = read_greeting(&mut wire).await?;
         let local = hello(identity, remote.from, epoch);
-        let version = match validate(identity, &local, &remote, &wire) {
-            Ok(version) => version,
-            Err(error) => {
-                if let Some(refusal) = error.to_wire() {
-                    wire.push(frame(&Greeting::Refused(refusal)));
-                    wire.send_all().await.map_err(HandshakeError::Io)?;
-                }
-                return Err(error);
+        if let Err(error) = validate(identity, &local, &remote, &wire) {
+            if let Some(refusal) = error.to_wire() {
+                wire.push(frame(&Greeting::Refused(refusal)));
+                wire.send_all().await.map_err(HandshakeError::Io)?;
             }
-        };
+            return Err(error);
+        }
         wire.push(frame(&Greeting::Hello(local)));
         wire.send_all().await.map_err(HandshakeError::Io)?;
-        Ok(Established { wire: wire.finish_handshake(identity).map_err(HandshakeError::Tls)?, hello: remote, version })
+        Ok(Established { wire: wire.finish_handshake(identity).map_err(HandshakeError::Tls)?, hello: remote })
     };
     timeout(HANDSHAKE_TIMEOUT, handshake).await.unwrap_or(Err(HandshakeError::TimedOut))
 }

@@ -9,9 +9,6 @@ use ring::hmac;
 use super::messages::{JoinEnvelope, JoinRequest, Mac};
 use crate::{codec::encode, transport::BINDING_BYTES};
 
-/// The name of this type in release 0.1.0.
-pub use self::TokenKey as Token;
-
 /// The HMAC key derived from the join token, and the cluster name. Both must match on the two sides.
 #[derive(Clone)]
 pub struct TokenKey {

@@ -21,7 +21,7 @@ use super::{
     auth::TokenKey,
     client::{self, RPC_TIMEOUT},
     files::{Membership, MembershipFiles},
-    messages::{FINALISED, JoinReply, JoinRequest},
+    messages::{JoinReply, JoinRequest},
     seeds::Seeds,
     service::JoinService,
     unix_seconds,
@@ -244,14 +244,8 @@ impl Attempt<'_> {
 
     async fn join(&self, address: SocketAddr) -> Result<RoundOutcome, JoinError> {
         let (key, description) = (self.key.public_key().to_vec(), self.description.clone());
-        let request = JoinRequest::Join { key: key.clone(), description: description.clone() };
-        let mut reply = self.call(address, request, JOIN_TIMEOUT).await;
-        if matches!(&reply, Ok(JoinReply::Deferred(reason)) if reason.starts_with(FINALISED)) {
-            reply = self
-                .call(address, JoinRequest::JoinAs { key, description, version: LATEST_VERSION }, JOIN_TIMEOUT)
-                .await;
-        }
-        match reply {
+        match self.call(address, JoinRequest::JoinAs { key, description, version: LATEST_VERSION }, JOIN_TIMEOUT).await
+        {
             Ok(JoinReply::Admitted { cluster, node, authority, certificate, addresses }) => {
                 let membership = Membership {
                     name: self.token.name.clone(),

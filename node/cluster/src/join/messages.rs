@@ -34,19 +34,19 @@ pub(super) enum JoinRequest {
         founder: InstanceId,
         round: u64,
     },
-    /// Requests admission to the cluster.
+    /// Is refused with [`FINALISED`], upon which release 0.3.0 sends `JoinAs`.
     Join {
         key: Vec<u8>,
         description: NodeDescription,
     },
-    /// As `Join`, for a cluster that has refused it with [`FINALISED`]. Earlier releases cannot decode this request.
+    /// Requests admission to the cluster.
     JoinAs {
         key: Vec<u8>,
         description: NodeDescription,
         /// The highest cluster version that the joining node supports.
         version: u32,
     },
-    /// From a member that searches for others. Release 0.1.0 cannot decode this request.
+    /// From a member that searches for others.
     Introduce(Sighting),
     /// As `Hello`, but a member whose replica is open replies with `Introduced`, and any node that is about to
     /// recover the cluster with `Member`.

@@ -34,7 +34,7 @@ use forebay_proto::cluster::ClusterId;
 
 pub(crate) use self::whereabouts::Whereabouts;
 pub use self::{
-    auth::{Token, TokenKey},
+    auth::TokenKey,
     census::{Answer, Census},
     files::{Membership, MembershipFiles},
     joiner::{Joiner, with_status},

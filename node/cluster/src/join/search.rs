@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use forebay_meta::{
     MetadataStore,
-    state::{Feature, NODES_SKIPPED, NodeState},
+    state::{NODES_SKIPPED, NodeState},
 };
 use futures_util::future::join_all;
 
@@ -95,7 +95,7 @@ impl Search {
             tokio::time::sleep(ROUND_INTERVAL).await;
             let (me, leads) = (self.me(), self.metadata.group().status().leads);
             let is_due = leads && round.is_multiple_of(LEADER_ROUNDS);
-            if me.has_quorum && !(is_due && self.metadata.read(|state| state.supports(Feature::Generations))) {
+            if me.has_quorum && !is_due {
                 continue;
             }
             turn = turn.wrapping_add(1);

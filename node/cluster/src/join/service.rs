@@ -18,7 +18,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_meta::{
     Command, MetadataStore, Reply,
-    state::{Bytes as Stored, FIRST_VERSION, NodeDescription, NodeState},
+    state::{BASE_VERSION, Bytes as Stored, NodeDescription, NodeState},
 };
 use forebay_proto::cluster::ClusterId;
 use parking_lot::Mutex;
@@ -166,11 +166,14 @@ impl JoinService {
         if self.is_draining.load(Ordering::Relaxed) {
             return JoinReply::Deferred("it is draining".into());
         }
-        let version = metadata.read(|state| state.cluster_version());
+        let version = metadata.read(|state| state.cluster_version()).max(BASE_VERSION);
         if supported < version {
-            return JoinReply::Deferred(format!(
-                "{FINALISED} at version {version}: install a newer release on this node"
-            ));
+            tracing::warn!(
+                address = description.control,
+                supported,
+                "refusing a node of too old a release; upgrade it"
+            );
+            return too_old(version);
         }
         let admitted = admit(metadata, membership, key, description).await;
         admitted.unwrap_or_else(|reason| {
@@ -221,7 +224,7 @@ impl JoinHandler for JoinService {
         let token = Some(self.token()).filter(is_valid).or_else(of_backups).ok_or(Refused::Token)?;
         let has_joined = self.is_member.load(Ordering::Acquire) || self.member.get().is_some();
         let reply = match envelope.request {
-            JoinRequest::Join { key, description } => self.admit(key, description, FIRST_VERSION).await,
+            JoinRequest::Join { .. } => too_old(BASE_VERSION),
             JoinRequest::JoinAs { key, description, version } => self.admit(key, description, version).await,
             JoinRequest::Introduce(other) => match self.whereabouts.get() {
                 Some(whereabouts) => {
@@ -239,6 +242,10 @@ impl JoinHandler for JoinService {
         };
         Ok(encode(&ReplyEnvelope { mac: token.mac("door", &proof.binding), reply }))
     }
+}
+
+fn too_old(version: u32) -> JoinReply {
+    JoinReply::Deferred(format!("{FINALISED} at version {version}: install a newer release on this node"))
 }
 
 #[cfg(test)]

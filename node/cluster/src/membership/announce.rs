@@ -26,7 +26,7 @@ pub(super) async fn announce_address(
     membership: &Membership,
     description: &NodeDescription,
 ) {
-    let request = MembershipRequest::Announce(description.clone());
+    let request = MembershipRequest(description.clone());
     loop {
         // A node whose address is unchanged normally catches up before this delay ends.
         tokio::time::sleep(ANNOUNCE_INTERVAL).await;

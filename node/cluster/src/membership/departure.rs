@@ -11,7 +11,7 @@ use std::{
 
 use forebay_meta::{
     Command,
-    state::{Feature, Home, NodeState},
+    state::{Home, NodeState},
     voters::{self, may_stop},
 };
 use tokio::time::{sleep, timeout};
@@ -29,15 +29,9 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 const QUARANTINE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Cluster {
-    /// Makes the coming drain a stop, after which this node returns with its data directory. Returns `false` while the
-    /// upgrade is not finalised.
-    pub fn declare_stop(&self) -> bool {
-        let is_supported = self.plane.read(|state| state.supports(Feature::Stops));
-        if !is_supported {
-            tracing::warn!("persistent_disks has no effect until the upgrade is finalised");
-        }
-        self.is_stopping.store(is_supported, Ordering::Relaxed);
-        is_supported
+    /// Makes the coming drain a stop, after which this node returns with its data directory.
+    pub fn declare_stop(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
     }
 
     fn is_stopping(&self) -> bool {
@@ -52,12 +46,11 @@ impl Cluster {
     /// Tells the other nodes to send no more clients here. A drain does not wait for that, because it may have no quorum.
     pub fn announce_drain(&self) {
         let (metadata, announcement) = (self.plane.clone(), self.announcement());
-        if metadata.read(|state| state.supports(Feature::AnnouncedDrains)) {
-            self.run(async move {
-                propose(&metadata, announcement).await;
-                tracing::info!("drain announced to the other nodes");
-            });
-        }
+
+        self.run(async move {
+            propose(&metadata, announcement).await;
+            tracing::info!("drain announced to the other nodes");
+        });
     }
 
     /// Leaves the ring gracefully, so that the new file owners need not wait for this node's lease to expire, and waits

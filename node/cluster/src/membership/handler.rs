@@ -21,11 +21,12 @@ pub(super) struct MembershipHandler(pub(super) Arc<Leader>);
 
 #[async_trait]
 impl Service<MembershipRequest> for MembershipHandler {
-    async fn handle(&self, from: NodeId, request: MembershipRequest) -> Option<MembershipResponse> {
-        Some(match request {
-            MembershipRequest::Heartbeat { epoch } => self.renew_lease(from, epoch).await,
-            MembershipRequest::Announce(description) => self.update_address(from, description).await,
-        })
+    async fn handle(
+        &self,
+        from: NodeId,
+        MembershipRequest(description): MembershipRequest,
+    ) -> Option<MembershipResponse> {
+        Some(self.update_address(from, description).await)
     }
 }
 
@@ -40,11 +41,6 @@ impl Service<HealthRequest> for MembershipHandler {
 }
 
 impl MembershipHandler {
-    async fn renew_lease(&self, node: NodeId, epoch: u32) -> MembershipResponse {
-        let is_renewed = self.0.metadata.group().status().leads && self.0.on_heartbeat(node, epoch).await;
-        if is_renewed { MembershipResponse::Done } else { MembershipResponse::Failed }
-    }
-
     /// Updates a node's address in the metadata store on its behalf, since the leader cannot reach it.
     async fn update_address(&self, node: NodeId, description: NodeDescription) -> MembershipResponse {
         let metadata = &self.0.metadata;

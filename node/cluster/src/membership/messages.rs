@@ -1,7 +1,6 @@
-//! The messages of [`Topic::Health`], and of [`Topic::Life`]: address announcements, and the heartbeats of release 0.1.0.
+//! The messages of [`Topic::Health`], and of [`Topic::Life`], which has the address announcements.
 //!
-//! A request of the latter has no tag. Four bytes are a heartbeat, and anything else is a node description in postcard,
-//! whose six fields take at least six bytes. A response is one byte.
+//! An announcement is a node description in postcard, without a version byte. Its response is one byte.
 
 use std::time::Duration;
 
@@ -42,19 +41,15 @@ impl Rpc for HealthRequest {
     type ResponseEncoding = Postcard;
 }
 
+/// Asks any member to commit the sender's addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum MembershipRequest {
-    /// Asks the leader to renew the node lease of the process with this boot epoch.
-    Heartbeat { epoch: u32 },
-    /// Asks any member to commit the sender's addresses.
-    Announce(NodeDescription),
-}
+pub(super) struct MembershipRequest(pub(super) NodeDescription);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MembershipResponse {
     /// The sender has to retry.
     Failed = 0,
-    /// The lease is renewed, or the metadata store has the addresses.
+    /// The metadata store has the addresses.
     Done = 1,
     /// The sender of an announcement was removed from the cluster.
     Removed = 2,
@@ -70,20 +65,12 @@ impl Rpc for MembershipRequest {
 
 impl Encoding<Self> for MembershipRequest {
     fn encode(request: &Self) -> Bytes {
-        match request {
-            Self::Heartbeat { epoch } => Bytes::copy_from_slice(&epoch.to_be_bytes()),
-            Self::Announce(description) => {
-                Bytes::from(postcard::to_stdvec(description).expect("encoding strings and numbers cannot fail"))
-            }
-        }
+        postcard::to_stdvec(&request.0).expect("encoding strings and numbers cannot fail").into()
     }
 
     fn decode(bytes: &Bytes) -> Option<Self> {
-        if let Ok(epoch) = bytes[..].try_into().map(u32::from_be_bytes) {
-            return Some(Self::Heartbeat { epoch });
-        }
         let (description, rest) = postcard::take_from_bytes::<NodeDescription>(bytes).ok()?;
-        rest.is_empty().then_some(Self::Announce(description))
+        rest.is_empty().then_some(Self(description))
     }
 }
 
@@ -108,11 +95,10 @@ mod tests {
     }
 
     #[test]
-    fn shortest_announcement_is_not_taken_for_a_heartbeat() {
+    fn announcement_bytes_are_stable() {
         let [nfs, peer, control, zone] = [(); 4].map(|()| String::new());
         let description = NodeDescription { nfs, peer, control, zone, weight: 64, may_vote: true };
-        assert_wire_format(MembershipRequest::Announce(description), &[0, 0, 0, 0, 64, 1]);
-        assert_wire_format(MembershipRequest::Heartbeat { epoch: 258 }, &[0, 0, 1, 2]);
+        assert_wire_format(MembershipRequest(description), &[0, 0, 0, 0, 64, 1]);
     }
 
     #[test]

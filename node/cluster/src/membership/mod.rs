@@ -16,6 +16,7 @@ mod node;
 mod quarantine;
 mod start;
 mod supervision;
+mod version;
 mod vitals;
 mod voters;
 mod weight;
@@ -105,9 +106,6 @@ impl std::fmt::Debug for Cluster {
         f.debug_struct("Cluster").field("me", &self.me).field("name", &self.name).finish_non_exhaustive()
     }
 }
-
-/// The name of this type in release 0.1.0.
-pub use self::NodeOptions as Being;
 
 /// What a node needs to know to become a member.
 #[derive(Clone, Debug)]

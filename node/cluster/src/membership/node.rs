@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use super::{
     HEARTBEAT, HEARTBEAT_RETRY, VIEW_POLL_INTERVAL,
     leader::Leader,
-    messages::{HealthRequest, HeartbeatReply, MembershipRequest, MembershipResponse},
+    messages::{HealthRequest, HeartbeatReply},
 };
 use crate::{NodeLease, View, control::Control, peers::Peers, rpc};
 
@@ -80,14 +80,7 @@ impl Node {
         if leader == self.me {
             return self.leader.on_report(self.me, report).await;
         }
-        match rpc::call(&*self.control, leader, &HealthRequest::Heartbeat(report)).await {
-            Err(error) if error.is_unknown_topic() => {
-                let request = MembershipRequest::Heartbeat { epoch: self.epoch };
-                let response = rpc::call(&*self.control, leader, &request).await.ok()?;
-                Some(HeartbeatReply { is_renewed: response == MembershipResponse::Done, ..HeartbeatReply::default() })
-            }
-            reply => reply.ok()?,
-        }
+        rpc::call(&*self.control, leader, &HealthRequest::Heartbeat(report)).await.ok()?
     }
 
     /// Publishes the view of the cluster whenever it changes.

@@ -12,18 +12,19 @@ use std::{
 
 use forebay_meta::{
     Command, MetadataStore, Reply,
-    state::{Bytes as Stored, Feature, Identity, LATEST_VERSION, NodeDescription, NodeId},
+    state::{Bytes as Stored, Identity, LATEST_VERSION, NodeDescription, NodeId},
 };
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    Cluster, HEARTBEAT, HEARTBEAT_RETRY, NodeOptions, VIEW_POLL_INTERVAL,
+    Cluster, HEARTBEAT_RETRY, NodeOptions, VIEW_POLL_INTERVAL,
     announce::{announce_address, wait_for_removal},
     handler::MembershipHandler,
     leader::Leader,
     messages::{HealthRequest, MembershipRequest},
     node::Node,
+    version::Advertisement,
     vitals::Vitals,
 };
 use crate::{
@@ -40,29 +41,18 @@ use crate::{
 };
 
 impl Cluster {
-    /// Records the size of the cache that this node has opened. Does
-    /// nothing and returns `false` during an upgrade, since earlier releases go by their configuration alone.
-    pub async fn set_cache_bytes(&self, bytes: u64) -> bool {
-        let (is_supported, own, others) = self.plane.read(|state| {
+    /// Bases the node's weight on the size of the cache that it has opened, and its points in the ring on its NVMe stores.
+    /// It must precede [`Cluster::serve`].
+    pub async fn record_cache(&self, bytes: u64, stores: Vec<u64>) {
+        let (own, others) = self.plane.read(|state| {
             let others = state.nodes.iter().filter(|(node, _)| *node != self.me).map(|(_, it)| it.description.weight);
-            let own = state.nodes.node(self.me).map(|record| record.description.clone());
-            (state.supports(Feature::StoreWeights), own, others.collect::<Vec<_>>())
+            (state.nodes.node(self.me).map(|record| record.description.clone()), others.collect::<Vec<_>>())
         });
         let weight = super::weight::limit(super::weight::of_cache(bytes), &others);
-        if let Some(own) = own.filter(|own| is_supported && own.weight != weight) {
+        if let Some(own) = own.filter(|own| own.weight != weight) {
             propose(&self.plane, Command::Join { node: self.me, description: NodeDescription { weight, ..own } }).await;
         }
-        is_supported
-    }
-
-    /// Records this node's NVMe stores, whose stripes it gets if it has not served yet. Does nothing and returns `false`
-    /// during an upgrade.
-    pub async fn set_stores(&self, stores: Vec<u64>) -> bool {
-        let is_supported = self.plane.read(|state| state.supports(Feature::RingTokens));
-        if is_supported {
-            propose(&self.plane, Command::SetStores { node: self.me, stores }).await;
-        }
-        is_supported
+        propose(&self.plane, Command::SetStores { node: self.me, stores }).await;
     }
 
     /// Joins or bootstraps the cluster, without a timeout. Returns once the local replica of the metadata store has
@@ -92,7 +82,7 @@ impl Cluster {
         Self::start_with(Arc::new(host), metrics, options, new_identity, joining).await
     }
 
-    /// As [`Cluster::start_observed`], on any host. Not part of the stable interface.
+    /// As [`Cluster::start_observed`], on any host.
     pub async fn start_on(
         host: Arc<dyn Host>,
         options: NodeOptions,
@@ -166,7 +156,6 @@ impl Cluster {
         let is_first = metadata.read(|state| state.nodes.node(me).is_none_or(|node| node.epoch == 0));
         propose(&metadata, Command::Join { node: me, description: description.clone() }).await;
         let machine = seeds.own_record();
-        record_machine(&metadata, me, &machine).await;
         let Reply::Epoch(epoch) = propose(&metadata, Command::StartEpoch { node: me }).await else {
             anyhow::bail!("the cluster has run out of boot epochs");
         };
@@ -209,7 +198,7 @@ impl Cluster {
         let leader =
             Arc::new(Leader::new(metadata.clone(), me, config.voters, vitals.clone(), search.whereabouts.clone()));
         let handler = Arc::new(MembershipHandler(leader.clone()));
-        // In this order, because a node that serves only the second topic is taken for one of an earlier release.
+        cluster.register_service(Arc::new(Advertisement));
         cluster.register_service::<HealthRequest, _>(handler.clone());
         cluster.register_service::<MembershipRequest, _>(handler);
         let (checker, own_lease, removed) = (client.clone(), leases, cluster.removed.clone());
@@ -219,13 +208,6 @@ impl Cluster {
         });
         let node =
             Node { me, epoch, ready_at, metadata: cluster.plane.clone(), control: client, leader: leader.clone() };
-        let store = cluster.plane.clone();
-        cluster.run(async move {
-            while !record_machine(&store, me, &machine).await {
-                tokio::time::sleep(HEARTBEAT).await;
-            }
-            std::future::pending().await
-        });
         cluster.run(renewal.run());
         cluster.run_for_leases(leader.clone().run_lease_loop());
         cluster.run(leader.clone().run_supervision());
@@ -234,6 +216,13 @@ impl Cluster {
         cluster.run_for_leases(vitals.probe_peers(ThisNode::clone(&cluster), peers.clone()));
         cluster.run_for_leases(node.clone().run_heartbeats(lease, serving));
         cluster.run(node.refresh_view(view, peers));
+        if let Err(error) = cluster.reach_base_version().await {
+            cluster.close().await;
+            return Err(error);
+        }
+        if cluster.plane.read(|state| state.nodes.machines().get(&me) != Some(&machine)) {
+            propose(&cluster.plane, Command::SetMachine { node: me, name: machine }).await;
+        }
         tracing::info!(cluster = cluster.name, node = me.0, epoch, "joined the cluster");
         Ok(cluster)
     }
@@ -283,15 +272,6 @@ async fn wait_for_metadata(
         () = caught_up => true,
         () = announce_address(metadata, control, membership, description) => false,
     }
-}
-
-/// Returns `false` while the cluster's upgrade is not finalised.
-async fn record_machine(metadata: &MetadataStore, node: NodeId, name: &Option<String>) -> bool {
-    let is_supported = metadata.read(|state| state.supports(Feature::Generations));
-    if is_supported && metadata.read(|state| state.nodes.machines().get(&node) != Some(name)) {
-        propose(metadata, Command::SetMachine { node, name: name.clone() }).await;
-    }
-    is_supported
 }
 
 /// Proposes an idempotent command, retrying until it is committed.

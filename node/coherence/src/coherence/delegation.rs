@@ -14,7 +14,7 @@ mod protocol;
 mod returns;
 mod table;
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use forebay_vfs::delegation::DelegationHost;
 use parking_lot::Mutex;
@@ -27,19 +27,14 @@ pub(crate) struct Registry {
     table: Mutex<DelegationTable>,
     pending_returns: Mutex<returns::PendingReturns>,
     failures: Mutex<RecentFailures>,
-    host: OnceLock<Arc<dyn DelegationHost>>,
+    host: Arc<dyn DelegationHost>,
 }
 
 impl Registry {
     /// Creates a registry without records, whose delegation numbers start above `number`.
-    pub(crate) fn new(number: u64) -> Self {
+    pub(crate) fn new(number: u64, host: Arc<dyn DelegationHost>) -> Self {
         let table = DelegationTable::new(number);
-        Self {
-            table: Mutex::new(table),
-            pending_returns: Mutex::default(),
-            failures: Mutex::default(),
-            host: OnceLock::new(),
-        }
+        Self { table: Mutex::new(table), pending_returns: Mutex::default(), failures: Mutex::default(), host }
     }
 
     /// The number of records at this node.

@@ -236,7 +236,7 @@ fn resample(history: &History, width: usize) -> Vec<Tiers<u64>> {
         };
         let Tiers { ram, nvme, peer, source, local, .. } = &history.served;
         let [ram, nvme, peer, source, local] = [ram, nvme, peer, source, local].map(mean);
-        Tiers { ram, nvme, peer, source, local, passed: 0 }
+        Tiers { ram, nvme, peer, source, local }
     };
     (0..width).map(column).collect()
 }

@@ -58,10 +58,8 @@ fn rule_that_release_0_2_has_stored_still_overrides_the_options_outside() {
 }
 
 #[test]
-fn only_rules_that_differ_need_a_finalised_upgrade() {
+fn rules_that_agree_are_stored_as_networks_and_options() {
     assert_eq!(export("10.1.2.3(rw) 10.0.0.0/8(rw)").given, ["10.1.2.3", "10.0.0.0/8", "rw"]);
-    assert_eq!(export("10.1.2.3(rw) 10.0.0.0/8(rw)").gated_options().count(), 0);
-    assert_eq!(export("10.1.2.3(rw) 10.0.0.0/8(ro)").gated_options().count(), 1);
 }
 
 #[test]
@@ -133,15 +131,14 @@ fn restriction_grants_what_both_sides_grant() {
 }
 
 #[test]
-fn secure_needs_a_finalised_upgrade_and_insecure_does_not() {
-    for (options, stored, gates) in [
-        ("insecure,ro", "ro", 0),
-        ("secure,ro", "secure,ro", 1),
-        ("10.0.0.0/8(rw,insecure)", "10.0.0.0/8,rw", 0),
-        ("secure,10.1.2.3(insecure) 10.0.0.0/8", "10.1.2.3/32(ro),10.0.0.0/8(ro,secure)", 2),
+fn secure_is_stored_and_insecure_is_not() {
+    for (options, stored) in [
+        ("insecure,ro", "ro"),
+        ("secure,ro", "secure,ro"),
+        ("10.0.0.0/8(rw,insecure)", "10.0.0.0/8,rw"),
+        ("secure,10.1.2.3(insecure) 10.0.0.0/8", "10.1.2.3/32(ro),10.0.0.0/8(ro,secure)"),
     ] {
-        let export = export(options);
-        assert_eq!((export.given.join(","), export.gated_options().count()), (stored.into(), gates), "{options}");
+        assert_eq!(export(options).given.join(","), stored, "{options}");
     }
 }
 

@@ -8,10 +8,7 @@ use std::{
 
 use forebay_config::{ExportSettings, RemoteSettings, Server, SourceConfig, SourceTls, encryption};
 use forebay_idmap::IdMap;
-use forebay_meta::{
-    MetadataStore,
-    state::{Feature, NodeId},
-};
+use forebay_meta::{MetadataStore, state::NodeId};
 use forebay_sources::{
     Member,
     counters::SourceCounters,
@@ -84,7 +81,7 @@ type Fenced = Arc<tokio::sync::Mutex<Option<Instant>>>;
 pub struct ClientIdentity {
     /// The cluster's ID.
     pub cluster: String,
-    /// The metadata store of a cluster node. Its version decides whether exports share sessions.
+    /// The metadata store of a cluster node.
     pub metadata: Option<MetadataStore>,
     /// Set on a standalone node.
     pub succession: Option<Succession>,
@@ -119,14 +116,6 @@ impl Connections {
         Self { client, me, nfs4, nfs3, fenced, fencing, failures }
     }
 
-    /// Until the cluster's upgrade is finalised, each export has a session of its own. A process that replaces one of an
-    /// earlier release thereby ends that one's sessions.
-    fn scope(&self, export: &ExportSettings, server: &Server) -> Scope {
-        let may_share =
-            self.client.metadata.as_ref().is_none_or(|it| it.read(|state| state.supports(Feature::SharedSessions)));
-        if may_share { Scope::of_server(server) } else { Scope::of_export(&export.name, &export.url) }
-    }
-
     /// The outer `None`: TLS is wanted and cannot be set up.
     pub(super) fn tls(&self, options: &RemoteSettings) -> Option<Option<Arc<ClientConfig>>> {
         if options.encrypted && self.client.tls.get().is_none() {
@@ -148,7 +137,7 @@ impl Connections {
         if let Some(source) = self.client.backends.substitute_source() {
             return Some(source);
         }
-        let (scope, options) = (self.scope(export, server), &export.remote);
+        let (scope, options) = (Scope::of_server(server), &export.remote);
         let encrypts = self.tls(options)?;
         let key = Key { scope, server: (server.host.clone(), server.port), options: connection_options(options) };
         if matches!(address, SourceConfig::Nfs3(_)) {
@@ -189,9 +178,8 @@ impl Connections {
 
     /// This node, if its cluster spreads over a server's heads. An address is the same head for all nodes.
     fn fleet(&self, server: &Server) -> Option<(&MetadataStore, NodeId)> {
-        let records_heads = |metadata: &&MetadataStore| metadata.read(|state| state.supports(Feature::Heads));
         let metadata = self.client.metadata.as_ref().filter(|_| server.host.parse::<IpAddr>().is_err());
-        metadata.filter(records_heads).zip(self.me)
+        metadata.zip(self.me)
     }
 
     fn is_second(&self) -> bool {

@@ -6,14 +6,14 @@
 use std::{
     collections::BTreeSet,
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
 
 use forebay_cache::{
-    CachedOptions, CachedSource, ChunkPeers, ChunkService, ClusterContext, ClusterSource, FileHorizons, export_number,
+    CachedOptions, CachedSource, ChunkPeers, ChunkService, ClusterContext, FileHorizons, export_number,
 };
 use forebay_cluster::membership::FileServers;
 use forebay_coherence::coherence::Coherence;
@@ -158,6 +158,38 @@ impl std::fmt::Debug for ClusterServices {
     }
 }
 
+/// A node's cache, and how the node presents itself to file servers.
+#[derive(Debug)]
+pub struct Storage {
+    pub client: ClientIdentity,
+    cache: Option<Arc<Cache>>,
+    store_error: Option<String>,
+    /// The metadata memory of all exports without `metadata=` together.
+    pool: u64,
+}
+
+impl Storage {
+    /// Opens the cache, if an export needs one or the node is in a cluster. If the NVMe store is unusable, logs an
+    /// error and caches only in RAM.
+    ///
+    /// # Errors
+    /// The store belongs to another program or has an incompatible version.
+    pub async fn open(
+        exports: &[ExportSettings],
+        settings: &CacheSettings,
+        client: ClientIdentity,
+    ) -> Result<Self, OpenError> {
+        let remote: Vec<_> = exports.iter().filter(|export| !export.is_local()).collect();
+        let (cache, store_error) = match remote.is_empty() && client.metadata.is_none() {
+            true => (None, None),
+            false => {
+                cache::open(&remote, settings, &*client.backends).await.map(|(cache, error)| (Some(cache), error))?
+            }
+        };
+        Ok(Self { client, cache, store_error, pool: cache::metadata_pool(&remote, settings.ram) })
+    }
+}
+
 #[derive(Debug)]
 pub struct RemoteSources {
     pub(crate) connections: Arc<Connections>,
@@ -166,7 +198,7 @@ pub struct RemoteSources {
     cluster: Option<ClusterServices>,
     cache: Option<Arc<Cache>>,
     store_error: Option<String>,
-    chunks: OnceLock<Arc<ChunkService>>,
+    chunks: Option<Arc<ChunkService>>,
     files: Arc<FileHorizons>,
     sources: RwLock<Vec<Arc<NetworkSource>>>,
     /// Tasks that close replaced or removed sources once their calls have ended.
@@ -175,37 +207,19 @@ pub struct RemoteSources {
 }
 
 impl RemoteSources {
-    /// Opens the cache, if an export needs one or the node is in a cluster. If the NVMe store is unusable, logs an
-    /// error and caches only in RAM.
-    ///
-    /// # Errors
-    /// The store belongs to another program or has an incompatible version.
-    pub async fn start(
-        exports: &[ExportSettings],
-        settings: &CacheSettings,
-        client: ClientIdentity,
-        cluster: Option<ClusterServices>,
-    ) -> Result<Self, OpenError> {
-        let remote: Vec<_> = exports.iter().filter(|export| !export.is_local()).collect();
-        let (cache, store_error) = match remote.is_empty() && cluster.is_none() {
-            true => (None, None),
-            false => {
-                cache::open(&remote, settings, &*client.backends).await.map(|(cache, error)| (Some(cache), error))?
-            }
-        };
-        let pool = cache::metadata_pool(&remote, settings.ram);
-        Ok(Self {
+    pub fn new(Storage { client, cache, store_error, pool }: Storage, cluster: Option<ClusterServices>) -> Self {
+        Self {
             connections: Arc::new(Connections::new(client, cluster.as_ref().map(|cluster| cluster.me))),
             pool: (pool, AtomicU64::new(pool)),
+            chunks: cluster.as_ref().and(cache.clone()).map(|cache| Arc::new(ChunkService::new(cache))),
             cluster,
             cache,
             store_error,
-            chunks: OnceLock::new(),
             files: Arc::default(),
             sources: RwLock::default(),
             retiring: TaskTracker::new(),
             stop: CancellationToken::new(),
-        })
+        }
     }
 
     /// Why the configured NVMe store could not be opened.
@@ -250,13 +264,8 @@ impl RemoteSources {
         let cached = match &self.cluster {
             None => CachedSource::new(name, metered.clone(), cache.clone(), cached, seed),
             Some(cluster) => {
-                let source = ClusterSource::new(metered.clone(), cluster.coherence.clone(), name);
-                let context = ClusterContext::new(source, cluster.chunks.clone());
-                if let Some(metadata) = self.connections.client.metadata.clone() {
-                    let has_parts =
-                        move || metadata.read(|state| state.supports(forebay_meta::state::Feature::ChunkParts));
-                    context.fetch_parts_while(has_parts);
-                }
+                let (coherence, chunks) = (cluster.coherence.clone(), cluster.chunks.clone());
+                let context = ClusterContext::new(name, metered.clone(), coherence, chunks, cache.clone());
                 CachedSource::clustered(name, context, cache.clone(), cached, seed)
             }
         };
@@ -286,7 +295,7 @@ impl RemoteSources {
                 self.stop.clone().run_until_cancelled_owned(checking),
             ));
         }
-        if let Some(chunks) = self.chunks.get() {
+        if let Some(chunks) = &self.chunks {
             chunks.add(&source.cached);
         }
         self.sources.write().push(source.clone());
@@ -429,10 +438,7 @@ impl RemoteSources {
 
     /// The service that provides chunks to peers.
     pub fn chunks(&self) -> Option<Arc<ChunkService>> {
-        let cache = self.cache.clone()?;
-        let chunks = self.chunks.get_or_init(|| Arc::new(ChunkService::new(cache)));
-        self.sources().iter().for_each(|source| chunks.add(&source.cached));
-        Some(chunks.clone())
+        self.chunks.clone()
     }
 
     /// The cached source of an export.
@@ -530,8 +536,7 @@ impl RemoteSources {
         let fence = |scope| self.connections.fence(&server, scope, &options, node, &source.counters);
         // Only a process that has started at cluster version 1 has a session for each export.
         let member = self.connections.client.metadata.as_ref().zip(node);
-        let is_recent =
-            member.is_some_and(|(metadata, node)| !metadata.read(|state| state.nodes.predates_upgrade(node)));
+        let is_recent = member.is_some_and(|(metadata, node)| !metadata.read(|state| state.predates_upgrade(node)));
         let own_session = async {
             if source.is_derived || is_recent { Ok(()) } else { fence(Scope::of_export(export, &source.url)).await }
         };

@@ -27,7 +27,7 @@ pub(crate) struct Facts {
     epoch: u32,
     /// The metadata store's time, which a restore preserves.
     now_ms: u64,
-    /// `None` while the cluster's upgrade is not finalised.
+    /// `None` in the state of a release before 0.3.0.
     pub(crate) record: Option<RecoveryRecord>,
     pub(crate) inquiry_key: Option<InquiryKey>,
 }
@@ -52,7 +52,7 @@ impl Facts {
     }
 
     pub(crate) fn record_of(state: &State) -> Option<RecoveryRecord> {
-        state.supports(Feature::RecoveryRecord).then(|| state.exports.recovery.clone())
+        state.supports(Feature::Base).then(|| state.exports.recovery.clone())
     }
 
     pub(crate) fn of_chunks(next: impl FnMut() -> io::Result<Option<Bytes>>) -> Result<Self, StoreRestoreError> {

@@ -10,9 +10,8 @@ use std::{
 };
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use forebay_cluster::{
-    control::{Control, Handler, ThisNode, Topic},
+    control::{Control, ThisNode, Topic},
     rpc::{self, Empty, Postcard, Rpc, Service},
 };
 use forebay_meta::{
@@ -164,13 +163,5 @@ async fn follow(devices: Weak<Devices>) {
 impl Service<AddressRequest> for Devices {
     async fn handle(&self, _from: NodeId, _request: AddressRequest) -> Option<Option<SocketAddr>> {
         Some(self.own)
-    }
-}
-
-/// Part of the public interface of release 0.1.0.
-#[async_trait]
-impl Handler for Devices {
-    async fn answer(&self, from: NodeId, message: Bytes) -> Option<Bytes> {
-        rpc::dispatch::<AddressRequest, Self>(self, from, message).await
     }
 }

@@ -17,7 +17,7 @@ use forebay_cluster::{
 };
 use forebay_meta::{
     Command, MetadataStore, Reply,
-    state::{self, Feature, FileKey, Home, LockRefused, Locking, NodeId, Share, StateOwner},
+    state::{self, FileKey, Home, LockRefused, Locking, NodeId, Share, StateOwner},
 };
 use forebay_proto::nfs4::{ClientId, Status};
 use serde::{Deserialize, Serialize};
@@ -37,7 +37,7 @@ pub(crate) enum StateRequest {
     /// Asks whether another open-owner has an open that conflicts with this share reservation. The response is
     /// the ID of its client, or 0 if there is none.
     Opens { file: u128, clientid: u64, owner: Vec<u8>, access: u8, deny: u8 },
-    /// Asks the node to pin these files, from cluster version 4. The response is 1 if it has, and otherwise 0.
+    /// Asks the node to pin these files. The response is 1 if it has, and otherwise 0.
     Hold(Vec<HeldFile>),
 }
 
@@ -141,33 +141,12 @@ impl SharedLocks {
         }
     }
 
-    /// Acquires a byte-range lock.
-    ///
-    /// # Errors
-    ///
-    /// A conflict, or DELAY if the metadata store did not respond. The lock may then have been granted all the same.
-    pub async fn lock(
-        &self,
-        file: StateKey,
-        lock_owner: &LockOwner,
-        (range, write, waits): (Range, bool, bool),
-    ) -> Result<(), Refusal> {
-        lock_outcome(self.propose(Locking::Lock(key(file), lock(lock_owner, range, write), waits)).await?)
-    }
-
-    /// As [`SharedLocks::lock`]. From cluster version 3 on, the lock conflicts under all filehandles of the file.
+    /// Acquires a byte-range lock, which conflicts under all filehandles of the file. After DELAY it may have been granted.
     pub(crate) async fn lock_file(&self, requested: Requested<'_>, waits: bool) -> Result<(), Refusal> {
         let Requested { key: file, identity, owner, range, write } = requested;
-        if !self.has_identities() {
-            return self.lock(file, owner, (range, write, waits)).await;
-        }
         let command =
             Command::LockFile { home: self.home, file: key(file), identity, lock: lock(owner, range, write), waits };
         lock_outcome(self.propose_for(owner.client.0, command).await?)
-    }
-
-    pub(crate) fn has_identities(&self) -> bool {
-        self.metadata.read(|state| state.supports(Feature::FileIdentities))
     }
 
     /// Gives these keys their identities, as far as they have locks under none or another.
@@ -183,13 +162,13 @@ impl SharedLocks {
             };
             keys.into_iter().map(|(file, identity)| (key(file), identity)).filter(is_due).collect()
         });
-        for batch in due.chunks(BATCH).filter(|_| self.has_identities()) {
+        for batch in due.chunks(BATCH) {
             self.metadata.propose(Command::IdentifyLocks(batch.to_vec())).await.map_err(|_| Status::Delay)?;
         }
         Ok(())
     }
 
-    /// As [`SharedLocks::test`], under all filehandles of the file.
+    /// Returns a conflicting lock, with a linearizable read, under all filehandles of the file.
     pub(crate) async fn test_file(&self, requested: Requested<'_>) -> Result<Option<LockConflict>, Status> {
         let wanted = lock(requested.owner, requested.range, requested.write);
         self.find_conflict(requested.key, Some(requested.identity), wanted).await
@@ -267,21 +246,6 @@ impl SharedLocks {
             Ok(_) | Err(Refusal::Status(Status::BadStateid)) => Ok(()),
             Err(_) => Err(Status::Delay),
         }
-    }
-
-    /// Returns a conflicting lock, with a linearizable read.
-    ///
-    /// # Errors
-    ///
-    /// The metadata store is unavailable.
-    pub async fn test(
-        &self,
-        file: StateKey,
-        lock_owner: &LockOwner,
-        range: Range,
-        write: bool,
-    ) -> Result<Option<LockConflict>, Status> {
-        self.find_conflict(file, None, lock(lock_owner, range, write)).await
     }
 
     /// Whether no lock conflicts with a range, according to this node's replica.

@@ -15,9 +15,8 @@ use std::{
 };
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use forebay_cluster::{
-    control::{Control, Handler, ThisNode, Topic},
+    control::{Control, ThisNode, Topic},
     peer_set::PeerSet,
     rpc::{self, Postcard, Rpc, Service},
 };
@@ -28,10 +27,10 @@ use forebay_meta::{
 use forebay_proto::nfs4::ClientId;
 use forebay_telemetry::panics::permanent;
 use futures_util::{
-    FutureExt as _,
+    FutureExt as _, StreamExt as _,
     future::{BoxFuture, Shared},
+    stream::FuturesUnordered,
 };
-use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
@@ -338,14 +337,6 @@ impl Service<Message> for ReplayWitness {
                 true
             }
         })
-    }
-}
-
-/// Part of the public interface of release 0.1.0.
-#[async_trait]
-impl Handler for ReplayWitness {
-    async fn answer(&self, from: NodeId, message: Bytes) -> Option<Bytes> {
-        rpc::dispatch::<Message, Self>(self, from, message).await
     }
 }
 

@@ -8,7 +8,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use forebay_meta::{
     Command,
-    state::{Feature, HandleKey, Table},
+    state::{HandleKey, Table},
 };
 use forebay_vfs::{Credentials, ObjectId, SourceError, SourceHandle};
 use tokio::time::sleep;
@@ -64,17 +64,13 @@ async fn follow_removals(namespace: &Namespace) {
     }
 }
 
-fn is_enabled(namespace: &Namespace) -> bool {
-    namespace.metadata.read(|state| state.supports(Feature::HandleRemoval))
-}
-
 async fn check_candidates(namespace: &Namespace) {
     let candidates = &namespace.table.candidates;
     loop {
         let mut is_behind = false;
         for round in 0..DELAYS.len() {
             let rows = candidates.take_due(round);
-            if rows.is_empty() || !is_enabled(namespace) {
+            if rows.is_empty() {
                 continue;
             }
             let Outcome { alive, unchecked, .. } = collect(namespace, &rows).await;
@@ -92,7 +88,7 @@ async fn sweep(namespace: &Namespace) {
     let (mut delay, mut count) = (SWEEP_IDLE, SWEEP_SAMPLE);
     loop {
         sleep(delay).await;
-        let is_leader = is_enabled(namespace) && namespace.metadata.group().status().leads;
+        let is_leader = namespace.metadata.group().status().leads;
         let rows = if is_leader { random_slice(namespace, count) } else { Vec::new() };
         let removed = collect(namespace, &rows).await.removed;
         (delay, count) = if removed * 10 > rows.len() { (TICK, BATCH) } else { (SWEEP_IDLE, SWEEP_SAMPLE) };

@@ -109,7 +109,7 @@ mod tests {
         const MIB: usize = 1 << 20;
         let first_fragment = [&(MIB as u32 / 2).to_be_bytes()[..], &[0; MIB / 2]].concat();
         for (earlier, last_bytes) in [(Vec::new(), MIB), (first_fragment, MIB / 2)] {
-            let (memory, load) = (Memory::default(), ConnectionLoad::default());
+            let (memory, load) = (Memory::new(crate::memory_budget(0, 0)), ConnectionLoad::default());
             let (mut intake, mut records) = (Intake::default(), RecordReader::new(RECORD_MAX));
             let mut input = BytesMut::from(&[&earlier[..], &marker(last_bytes)].concat()[..]);
             assert!(intake.admit((&memory, &load), &records, &mut input));

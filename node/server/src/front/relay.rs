@@ -327,12 +327,6 @@ impl Relay {
         match reply {
             Some(reply) if !is_refused(&reply) => {
                 server.metrics.relayed.increment(1);
-                if is_vouched && is_denied(&reply) {
-                    tracing::warn!(
-                        node = node.0,
-                        "home node runs an earlier release and rejects relayed Kerberos calls; upgrade it"
-                    );
-                }
                 Some(reply.into())
             }
             Some(_) => {
@@ -504,10 +498,8 @@ async fn open_link(
     };
     let procedure = if is_encrypted { SPEAK_FOR_ENCRYPTED } else { SPEAK_FOR };
     accepted(call(procedure, &write_claim).await.ok()?)?;
-    // A node of an earlier release refuses this, and sends no callbacks.
     call(PASS_CALLBACKS, &|_| {}).await.ok()?;
     if has_reserved_port {
-        // A node that refuses this has no export that is `secure`.
         call(RESERVED_PORT, &|_| {}).await.ok()?;
     }
     Some(link)
@@ -552,11 +544,6 @@ fn accepted(reply: Bytes) -> Option<Reader> {
 /// Whether a record's credential flavour (RFC 5531 §9) says that a node has authenticated the user.
 fn is_vouched(record: &Bytes) -> bool {
     record.get(24..28) == Some(&AuthFlavor::VOUCHED.0.to_be_bytes())
-}
-
-fn is_denied(reply: &Bytes) -> bool {
-    let header = Reply::decode(Reader::new(reply.clone())).map(|reply| reply.header);
-    matches!(header, Ok(ReplyHeader::AuthError(_)))
 }
 
 /// The reply that tells a relaying node that this node is not the call's home node.

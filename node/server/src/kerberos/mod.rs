@@ -10,7 +10,7 @@ mod window;
 use std::{
     net::IpAddr,
     path::Path,
-    sync::{Arc, OnceLock},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -119,30 +119,27 @@ pub struct Kerberos {
     peers: RwLock<Table<Peer>>,
     establishing: Semaphore,
     epoch: u32,
-    peer_contexts: OnceLock<PeerContexts>,
+    peer_contexts: Option<PeerContexts>,
     count: Gauge,
 }
 
 impl Kerberos {
-    /// Loads a keytab. `epoch` is the process's boot epoch.
+    /// Loads a keytab. `epoch` is the process's boot epoch. With `node`, clients can use a context at any node, whichever
+    /// has created it.
     ///
     /// # Errors
     ///
     /// The GSS library is missing, or the keytab has no key for `nfs`.
-    pub fn new(keytab: &Path, epoch: u32) -> Result<Self, GssError> {
-        Ok(Self {
-            acceptor: Arc::new(Acceptor::new(keytab, SERVICE)?),
+    pub fn new(keytab: &Path, epoch: u32, node: Option<&ThisNode>) -> Result<Arc<Self>, GssError> {
+        let acceptor = Arc::new(Acceptor::new(keytab, SERVICE)?);
+        Ok(Arc::new_cyclic(|this| Self {
+            acceptor,
             peers: RwLock::new(Table::new(CONTEXTS_MAX, CONTEXTS_PER_ADDRESS_MAX)),
             establishing: Semaphore::new(ESTABLISHING_MAX),
             epoch,
-            peer_contexts: OnceLock::new(),
+            peer_contexts: node.map(|node| PeerContexts::start(node, this.clone())),
             count: gauge!("forebay_kerberos_contexts"),
-        })
-    }
-
-    /// Lets clients use a context at any node, whichever node created it.
-    pub fn share(self: &Arc<Self>, node: &ThisNode) {
-        let _ = self.peer_contexts.set(PeerContexts::start(node, self));
+        }))
     }
 
     /// Creates a context from a client's initial token. Returns its handle, the context and the reply token.
@@ -172,7 +169,7 @@ impl Kerberos {
         if let Some(peer) = self.find_local(&handle) {
             return Some(peer);
         }
-        let exported = self.peer_contexts.get()?.fetch(handle).await?;
+        let exported = self.peer_contexts.as_ref()?.fetch(handle).await?;
         let ExportedContext { context, principal, local, seconds } = exported;
         let lifetime = Duration::from_secs(seconds);
         let peer = run_blocking(move || Peer::new(context.into(), principal, local, lifetime)).await;

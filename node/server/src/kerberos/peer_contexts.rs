@@ -62,8 +62,8 @@ impl std::fmt::Debug for PeerContexts {
 }
 
 impl PeerContexts {
-    pub fn start(node: &ThisNode, kerberos: &Arc<Kerberos>) -> Self {
-        node.register_service(Arc::new(ContextHandler(Arc::downgrade(kerberos))));
+    pub fn start(node: &ThisNode, kerberos: Weak<Kerberos>) -> Self {
+        node.register_service(Arc::new(ContextHandler(kerberos)));
         Self { metadata: node.plane.clone(), control: node.control.clone(), epoch: node.epoch }
     }
 

@@ -3,7 +3,6 @@
 //! The mark is stored in the file's timestamps, so it survives a restart. It uses only their lowest digits, so the
 //! times stay nearly correct even if the client does not set them.
 
-use forebay_meta::state::Feature;
 use forebay_proto::nfs4::Verifier;
 use forebay_vfs::{SetAttributes, SetTime, Time};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -55,12 +54,8 @@ impl Mark {
     }
 }
 
-/// Identifies an NFSv3 client for [`Mark::new`]. Nodes of release 0.2.0 use 0, and may get a retransmission until the
-/// upgrade is finalised.
+/// Identifies an NFSv3 client for [`Mark::new`].
 pub(super) fn host_digest(cx: &Context<'_>) -> u64 {
-    if !cx.server.plane.read(|state| state.supports(Feature::LockRules)) {
-        return 0;
-    }
     let address = cx.caller.address.to_canonical().to_string();
     xxh3_64(&[address.as_bytes(), b" ", cx.caller.machine_name()].concat())
 }

@@ -11,7 +11,7 @@ use super::{Context, EXPIRY_TRIES, break_delegation, lock_notify, lock_revalidat
 use crate::{
     calls::lock_waits::LockRequest,
     cluster_state::locks::Refusal,
-    server::{Server, locks::Release},
+    server::locks::Release,
     state::{
         StateKey,
         files::{Conflict, Denied, Requested},
@@ -198,9 +198,4 @@ async fn enter(cx: &Context<'_>, args: &LockArgs, requested: Requested<'_>) -> R
         Ok(Err(Conflict::Held(_, Denied::Lock(conflict)))) | Err(conflict) => Err(Refused::Conflict(conflict)),
         Ok(Err(Conflict::Held(_, Denied::Share) | Conflict::Delegated)) => Err(Status::ServerFault.into()),
     }
-}
-
-/// Waits for cluster version 3, and then gives identities to the locks that this node's clients acquired before.
-pub async fn migrate(server: Arc<Server>) {
-    server.locks().migrate(&server).await;
 }

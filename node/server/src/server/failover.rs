@@ -48,9 +48,9 @@ impl Server {
             shared.set_migration(MigrationState::Gone);
         }
         // Holds must be able to follow the client, because only its home node learns when the files are closed.
-        if self.plane.read(|state| state.supports(forebay_meta::state::Feature::Holds)) {
-            self.files.hold_for(client, &self.holds);
-        }
+
+        self.files.hold_for(client, &self.holds);
+
         self.supersede(client);
     }
 

@@ -93,13 +93,11 @@ enum Verdict {
 }
 
 impl Verdict {
-    /// Long after its failure the node has open files at the source again, which fencing would close. A node of an
-    /// earlier release cannot confirm anything, but its new session has replaced the old one by then.
+    /// Long after its failure the node has open files at the source again, which fencing would close.
     fn of(reply: &Result<Reply, CallError>, failure_age: Duration, waited: Duration) -> Self {
         match reply {
             Ok(reply) if reply.is_settled => Self::Settled,
             _ if failure_age < FAILURE_RECENT => Self::Fence,
-            Err(error) if error.is_unknown_topic() => Self::Settled,
             _ if waited < CONFIRMATION_WAIT => Self::Retry,
             _ => Self::Fence,
         }
@@ -212,7 +210,7 @@ impl Fences for Standalone {
 
 impl Server {
     pub(crate) fn fences(&self) -> &dyn Fences {
-        self.fencing.get().map_or(&Standalone, |fencing| fencing)
+        self.cluster.as_ref().map_or(&Standalone, |cluster| &cluster.fencing)
     }
 
     /// The exports whose mutations have waited for the fencing of a failed node for longer than a call may wait.
@@ -222,12 +220,11 @@ impl Server {
 }
 
 impl Fencing {
-    /// Enables fencing for a server. [`Fencing::run`] must be polled while it serves.
-    pub fn install(node: &ThisNode, server: &Arc<Server>, sources: Arc<dyn Sources>) -> Arc<Self> {
+    /// [`Fencing::run`] must be polled while the server serves.
+    pub fn start(node: &ThisNode, server: Weak<Server>, sources: Arc<dyn Sources>) -> Arc<Self> {
         let (failures, gates) = (Mutex::default(), Mutex::default());
-        let fencing = Arc::new(Self { node: node.clone(), server: Arc::downgrade(server), sources, failures, gates });
+        let fencing = Arc::new(Self { node: node.clone(), server, sources, failures, gates });
         node.register_service(fencing.clone());
-        let _ = server.fencing.set(fencing.clone());
         fencing
     }
 

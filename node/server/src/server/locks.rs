@@ -27,8 +27,6 @@ use crate::{
     },
 };
 
-/// How often a node checks whether its cluster has identities for files.
-const MIGRATION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The receiver of held files opens each at its source before it responds.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -79,9 +77,6 @@ pub(crate) trait Locks: Send + Sync {
     /// and their holder's node may never have seen the file, if the client has failed over since.
     async fn identify(&self, server: &Server, node: &ExportObject) -> Result<(), Status>;
 
-    /// Waits for cluster version 3, and then gives identities to the locks that this node's clients acquired before.
-    async fn migrate(&self, server: &Server);
-
     /// Clears a lock with the metadata store. The caller then enters it in the node's table.
     async fn claim(&self, server: &Server, requested: Requested<'_>, waits: bool) -> Result<(), Refusal>;
 
@@ -112,7 +107,7 @@ pub(crate) trait Locks: Send + Sync {
 
 impl Server {
     pub(crate) fn locks(&self) -> &dyn Locks {
-        self.cluster.locks.get().map_or(&Standalone, |shared| &**shared)
+        self.cluster.as_ref().map_or(&Standalone, |cluster| &cluster.locks)
     }
 
     /// A conflicting lock that this node knows of.
@@ -157,8 +152,6 @@ impl Locks for Standalone {
     async fn identify(&self, _: &Server, _: &ExportObject) -> Result<(), Status> {
         Ok(())
     }
-
-    async fn migrate(&self, _: &Server) {}
 
     async fn claim(&self, server: &Server, requested: Requested<'_>, _: bool) -> Result<(), Refusal> {
         stored_conflict(&server.plane, requested).map_or(Ok(()), |held| Err(Refusal::Held(held)))
@@ -231,21 +224,6 @@ impl Locks for SharedLocks {
     async fn identify(&self, server: &Server, node: &ExportObject) -> Result<(), Status> {
         let identity = node.identity();
         self.set_identities(server.namespace.keys_in_other_exports(node).into_iter().map(|key| (key, identity))).await
-    }
-
-    async fn migrate(&self, server: &Server) {
-        if self.has_identities() {
-            return;
-        }
-        // The second pass finds the locks that were in flight during the first.
-        for _ in 0..2 {
-            loop {
-                tokio::time::sleep(MIGRATION_POLL_INTERVAL).await;
-                if self.has_identities() && self.set_identities(server.files.locked_keys()).await.is_ok() {
-                    break;
-                }
-            }
-        }
     }
 
     async fn claim(&self, server: &Server, requested: Requested<'_>, waits: bool) -> Result<(), Refusal> {

@@ -1,7 +1,7 @@
 //! What a node keeps in memory for NFSv3 locks.
 
 use std::{
-    sync::{Arc, atomic::AtomicBool},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -34,14 +34,12 @@ pub(crate) struct LockManager {
     pub(crate) replies: DuplicateRequestCache,
     pub(crate) labels: Cache<FileKey, FileLabel>,
     pub(crate) callers: Callers,
-    /// The operator has declared that clients mount the node's own addresses.
-    pub(crate) has_no_balancer: AtomicBool,
 }
 
 impl Default for LockManager {
     fn default() -> Self {
-        let (owners, files, waiters, replies, callers, has_no_balancer) = Default::default();
-        Self { owners, files, waiters, replies, callers, has_no_balancer, labels: Cache::new(LABELS_MAX) }
+        let (owners, files, waiters, replies, callers) = Default::default();
+        Self { owners, files, waiters, replies, callers, labels: Cache::new(LABELS_MAX) }
     }
 }
 

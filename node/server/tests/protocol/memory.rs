@@ -21,7 +21,11 @@ use forebay_proto::{
     nfs4::{Op, Stateid, Status, ops::sequence::SequenceArgs},
     rpc::marker,
 };
-use forebay_server::files::{Delegations, ExportOptions};
+use forebay_server::{
+    files::{Delegations, ExportOptions},
+    memory_budget,
+    server::ServerOptions,
+};
 use futures_util::future::join_all;
 use tokio::{io::AsyncWriteExt, net::TcpStream, time::sleep};
 
@@ -29,10 +33,8 @@ const MIB: usize = 1 << 20;
 /// The smallest budget has room for this many calls of a megabyte.
 const CALLS_MAX: usize = 38;
 
-async fn start(lab: &Lab) -> Running {
-    let running = lab.start().await;
-    running.server.size_memory(0, 0);
-    running
+fn with_smallest_budget(lab: Lab) -> Lab {
+    lab.options(|options| ServerOptions { memory_bytes: memory_budget(0, 0), ..options })
 }
 
 /// Clients that have each created a file named after their number.
@@ -92,8 +94,8 @@ async fn calls_that_wait_for_the_source_take_little_memory() {
 
 #[apply(in_virtual_time)]
 async fn writers_beyond_the_budget_wait_their_turn() {
-    let lab = Lab::default().in_memory().cached(CachedOptions::default());
-    let running = start(&lab).await;
+    let lab = with_smallest_budget(Lab::default().in_memory().cached(CachedOptions::default()));
+    let running = lab.start().await;
     let (sessions, data) = (writers(&running, "data", 60).await, Bytes::from(pattern(MIB)));
     running.upstreams[0].delay_us.store(500_000, Ordering::Relaxed);
     let statuses = join_all([0, MIB].map(|offset| write_all(&sessions, "data", offset, &data))).await;
@@ -108,8 +110,8 @@ async fn writers_beyond_the_budget_wait_their_turn() {
 #[apply(in_virtual_time)]
 async fn neither_a_slow_or_hung_source_nor_clients_that_vanish_within_a_call_block_other_writers() {
     let exports = vec![("/sick", no_squash()), ("/well", no_squash())];
-    let lab = Lab::new(exports).in_memory().cached(CachedOptions::default());
-    let running = start(&lab).await;
+    let lab = with_smallest_budget(Lab::new(exports).in_memory().cached(CachedOptions::default()));
+    let running = lab.start().await;
     let (sick, well) = (writers(&running, "sick", CALLS_MAX + 10).await, writers(&running, "well", 1).await);
     let data = Bytes::from(pattern(MIB));
     let time_to_write = async || {
@@ -146,10 +148,10 @@ async fn neither_a_slow_or_hung_source_nor_clients_that_vanish_within_a_call_blo
 
 #[apply(in_virtual_time)]
 async fn reads_are_short_while_clients_that_do_not_read_their_replies_fill_the_budget() {
-    let lab = Lab::default().in_memory().cached(CachedOptions::default());
+    let lab = with_smallest_budget(Lab::default().in_memory().cached(CachedOptions::default()));
     let content = pattern(MIB);
     lab.files().put("file", &content);
-    let running = start(&lab).await;
+    let running = lab.start().await;
     let ops = || at_then("data/file", [read(Stateid::ANONYMOUS, 0, MIB as u32)]);
     let reader = running.client("reader").await;
     let read_length = async || {
@@ -174,11 +176,13 @@ async fn reads_are_short_while_clients_that_do_not_read_their_replies_fill_the_b
 
 #[apply(in_virtual_time)]
 async fn reads_end_at_their_chunk_while_too_many_wait_for_their_next_one() {
-    let lab = Lab::default().in_memory().cached(CachedOptions { readahead: 0, ..CachedOptions::default() });
+    let lab = with_smallest_budget(
+        Lab::default().in_memory().cached(CachedOptions { readahead: 0, ..CachedOptions::default() }),
+    );
     let content = pattern(2 * MIB);
     lab.files().put("file", &content);
     sleep(Duration::from_secs(3)).await;
-    let running = start(&lab).await;
+    let running = lab.start().await;
     let sessions = writers(&running, "data", 60).await;
     let read_length = async |session, offset: usize| {
         let ops = at_then("data/file", [read(Stateid::ANONYMOUS, offset as u64, MIB as u32)]);
@@ -203,8 +207,9 @@ async fn delegation_is_not_revoked_while_its_return_waits_for_memory() {
     let exports =
         vec![("/slow", no_squash()), ("/data", ExportOptions { delegations: Delegations::Read, ..no_squash() })];
     let lease = Duration::from_secs(8);
-    let lab = Lab::new(exports).in_memory().lease(lease).stall(lease).cached(CachedOptions::default());
-    let running = start(&lab).await;
+    let lab =
+        with_smallest_budget(Lab::new(exports).in_memory().lease(lease).stall(lease).cached(CachedOptions::default()));
+    let running = lab.start().await;
     let other = running.client("other").await;
     let created = value!(done(&other, at_then("data", [create("o", "file", BOTH)])).await, Open);
     done(&other, at_then("data/file", [close(created.stateid)])).await;

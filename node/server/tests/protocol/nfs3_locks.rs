@@ -19,7 +19,7 @@ use forebay_proto::{
     nfs4::{self, LockType, Stateid, callback::CallbackOp, ops::open::OpenDelegation},
     xdr::{Opaque, Writer},
 };
-use forebay_server::files::Delegations;
+use forebay_server::{files::Delegations, server::ServerOptions};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -321,9 +321,12 @@ async fn reboot_behind_nat_ends_only_the_locks_of_that_host() {
 async fn lock_can_be_released_after_the_balancer_was_declared_absent() {
     let lab = lab();
     let node = Node::start(&lab).await;
-    let (holder, other) = (node.host().await, node.host().await);
+    let (mut holder, mut other) = (node.host().await, node.host().await);
     assert_eq!(holder.lock(0..10, true).await, Granted);
-    node.running.server.declare_no_balancer();
+    node.stop().await;
+    let node = Node::start(&lab.options(|options| ServerOptions { has_no_balancer: true, ..options })).await;
+    holder.reconnect(node.running.address).await;
+    other.reconnect(node.running.address).await;
     for _ in 0..2 {
         assert_eq!([holder.lock(0..20, true).await, other.test(0..20, true).await.status], [Granted, Denied]);
         holder.unlock(0..20).await;

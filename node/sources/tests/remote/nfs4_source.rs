@@ -13,6 +13,8 @@ mod slow;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
+use forebay_fixtures::Running;
+use forebay_server::server::Security;
 use forebay_sources::{
     counters::SourceCounters,
     nfs4::{Nfs4Options, Nfs4Source},
@@ -24,7 +26,7 @@ use forebay_vfs::{
 
 use proxy::Proxy;
 
-use crate::common::{Lab, Running, authority::Authority, eventually};
+use crate::common::{Lab, authority::Authority, eventually};
 
 /// The default call timeout of the tests. A call that fails sooner has not waited for it.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -91,13 +93,18 @@ async fn wait_until_up(source: &Nfs4Source) {
     eventually("the source is up", || source.health() == Health::Up).await;
 }
 
+/// A server that requires TLS.
+pub async fn start_with_tls(lab: &Lab, authority: &Authority) -> Running {
+    let encryption = Some(forebay_config::encryption::for_clients(&authority.files("127.0.0.1", true)).unwrap());
+    lab.start_secure(|_| Security { encryption, ..Security::default() }).await
+}
+
 /// RFC 9289: a source may refuse unencrypted connections.
 #[tokio::test]
 async fn source_that_requires_tls_is_accessed_over_tls() {
     let (lab, authority) = (Lab::default(), Authority::new());
     std::fs::write(lab.path("file"), "content").unwrap();
-    let running = lab.start().await;
-    forebay_config::encryption::enable(&running.server, &authority.files("127.0.0.1", true)).unwrap();
+    let running = start_with_tls(&lab, &authority).await;
     let (clear, other_ca) = (connect_to(running.address, |_| ()), Authority::new().client(None));
     let distrusting = connect_to(running.address, |options| options.encrypts = Some(other_ca));
     let source = connect_to(running.address, |options| options.encrypts = Some(authority.client(None)));

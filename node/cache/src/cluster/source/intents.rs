@@ -14,7 +14,7 @@ impl ClusterSource {
     /// Acquires a write intent for an object and for `names` in it. The local cache must already know of the mutation.
     pub(super) async fn intent(&self, object: &ObjectId, names: Vec<Bytes>) -> Result<WriteIntent> {
         let cache_knows = true;
-        self.coherence.acquire_intent(&self.name, (object, self.key(object)?), names, cache_knows).await
+        self.coherence.acquire_intent(&self.name, (object, self.key(object)), names, cache_knows).await
     }
 
     /// Acquires a write intent for the object that a name resolves to, according to `resolved` or else to the source.
@@ -41,7 +41,7 @@ impl ClusterSource {
         };
         let Some(object) = object else { return Ok(None) };
         // The local cache knows only of the mutation of the directory.
-        let (key, cache_knows) = (self.key(&object)?, false);
+        let (key, cache_knows) = (self.key(&object), false);
         self.coherence.acquire_intent(&self.name, (&object, key), Vec::new(), cache_knows).await.map(Some)
     }
 
@@ -80,7 +80,7 @@ impl ClusterSource {
         } else {
             // All nodes acquire in key order, so that two renames cannot deadlock.
             let (first, second) = ((from, old_name, true), (to, new_name, false));
-            let in_order = self.key(from)? < self.key(to)?;
+            let in_order = self.key(from) < self.key(to);
             let (first, second) = if in_order { (first, second) } else { (second, first) };
             let mut resolved = [None, None];
             for (dir, name, is_old) in [first, second] {
@@ -127,7 +127,7 @@ impl ClusterSource {
 
     /// Releases the intent of a mutation that has left the object's data alone, and proposes that it is inherited.
     pub(super) fn release_unchanged(&self, intent: WriteIntent, wcc: &WccData) -> impl Future<Output = ()> + use<> {
-        let inheritance = self.key(intent.object()).ok().and_then(|key| proposal(key, wcc));
+        let inheritance = proposal(self.key(intent.object()), wcc);
         let (coherence, export, after) = (self.coherence.clone(), self.name.clone(), wcc.attributes.clone());
         async move {
             if let Some(inheritance) = inheritance {

@@ -1,24 +1,15 @@
 //! A file owner's lookups that bring the data of small files. It [searches](crate::cluster::search) other nodes first.
 
-use std::sync::Arc;
 
 use forebay_coherence::coherence::Route;
 use forebay_vfs::remote::{Data, LookupOptions, LookupResult, LookupTarget, Purpose, RequestContext};
 
 use super::{ClusterSource, Result};
-use crate::{
-    cluster::search::{Among, Search, Wanted},
-    policy::version_of,
-};
+use crate::{cluster::search::{Among, Wanted}, policy::version_of};
 
 type Results = Vec<Result<LookupResult>>;
 
 impl ClusterSource {
-    pub(in crate::cluster) fn search_with(&self, search: Arc<Search>) {
-        // An export has one context.
-        let _ = self.search.set(search);
-    }
-
     pub(in crate::cluster) fn take_found(&self, file: u128) -> bool {
         self.found.remove(&file).is_some()
     }
@@ -33,16 +24,16 @@ impl ClusterSource {
     ) -> Result<Results> {
         let owned = |(at, target): (usize, &LookupTarget)| {
             let LookupTarget::Object(id) = target else { return None };
-            let key = self.key(id).ok().filter(|key| self.coherence.route(*key) == Route::Mine)?;
+            let key = Some(self.key(id)).filter(|key| self.coherence.route(*key) == Route::Mine)?;
             Some((at, Wanted { file: key.to_u128(), index: 0, version: None }))
         };
         let (positions, wanted): (Vec<_>, Vec<_>) =
             targets.iter().enumerate().filter(|_| opts.read > 0).filter_map(owned).unzip();
         let mut found = vec![None; targets.len()];
-        if let Some(search) = self.search.get().filter(|_| !wanted.is_empty()) {
+        if !wanted.is_empty() {
             // This node's own copy is often outdated, which would cost a waiting client a second round trip.
             let among = if ctx.purpose == Purpose::Ahead { Among::All } else { Among::Others };
-            let fetched = search.fetch(&wanted, among, opts.read).await;
+            let fetched = self.search.fetch(&wanted, among, opts.read).await;
             for ((at, wanted), data) in positions.into_iter().zip(&wanted).zip(fetched) {
                 found[at] = data.map(|(version, bytes)| (wanted.file, version, bytes));
             }

@@ -7,7 +7,7 @@ use forebay_cluster::{
     View,
     control::{CallError, Control},
 };
-use forebay_fixtures::{apply, in_virtual_time, virtual_time};
+use forebay_fixtures::{apply, in_virtual_time, no_delegations::NoDelegations, virtual_time};
 use forebay_meta::state::{RingRecord, State};
 use forebay_proto::cluster::Weight;
 use forebay_store::{CacheOptions, StoreOptions};
@@ -60,7 +60,7 @@ fn node() -> (tempfile::TempDir, Arc<Busy>, Arc<Transfers>) {
     let (directory, peers) = (tempfile::tempdir().unwrap(), Arc::new(Busy(Arc::default())));
     let store = Some(StoreOptions { bytes: Some(256 << 20), ..StoreOptions::at(directory.path()) });
     let cache = Cache::open(CacheOptions { store, ..CacheOptions::ram(1 << 20) }).unwrap();
-    let transfers = Transfers::new(cache, peers.clone(), Coherence::new(NodeId(1), 1, peers.clone()));
+    let transfers = Transfers::new(cache, peers.clone(), coherence(peers.clone()));
     (directory, peers, transfers)
 }
 
@@ -125,7 +125,7 @@ struct Receivers {
 
 impl Receivers {
     fn sender(self, cache: Arc<Cache>) -> Arc<Transfers> {
-        Transfers::new(cache, Arc::new(Busy(Arc::default())), Coherence::new(NodeId(1), 1, Arc::new(self)))
+        Transfers::new(cache, Arc::new(Busy(Arc::default())), coherence(Arc::new(self)))
     }
 }
 
@@ -164,7 +164,7 @@ async fn sender_pauses_only_for_a_busy_receiver_that_has_taken_data() {
 #[tokio::test]
 async fn receiver_counts_only_the_chunks_that_its_store_lacked() {
     let (_directory, peers, sender) = node();
-    let transfers = Transfers::new(sender.cache.clone(), Arc::new(Prompt), Coherence::new(NodeId(1), 1, peers));
+    let transfers = Transfers::new(sender.cache.clone(), Arc::new(Prompt), coherence(peers));
     for (chunks, expected_bytes) in [(3, 3), (3, 0), (5, 2)] {
         let response = transfers.handle(NodeId(2), Offer((0..chunks).map(chunk).collect())).await;
         let Acceptance { stored, taken_bytes } = response.unwrap().unwrap();
@@ -238,7 +238,7 @@ async fn copy_is_replaced_however_briefly_its_node_has_stayed() {
     for (stay, expected) in [(100, [4, 4, 2].as_slice()), (20, &[4, 2])] {
         virtual_time::test(|| async {
             let recorder = Arc::new(Recorder::default());
-            let sender = Transfers::new(cache.clone(), peers.clone(), Coherence::new(NodeId(1), 1, recorder.clone()));
+            let sender = Transfers::new(cache.clone(), peers.clone(), coherence(recorder.clone()));
             let (views, leases) = (watch::Sender::new(view(1, RINGS[0])), watch::Sender::new(None));
             tokio::spawn(sender.coherence.clone().run(views.subscribe(), leases.subscribe()));
             tokio::spawn(async move { sender.keep_copies().await });
@@ -277,7 +277,7 @@ async fn move_outlasts_an_interruption_and_ends_when_no_node_serves() {
     for (interruption, all_leave) in [(0, false), (5, false), (600, false), (600, true)] {
         virtual_time::test(|| async {
             let control = Arc::new(Interrupted(Instant::now() + Duration::from_secs(interruption)));
-            let sender = Transfers::new(cache.clone(), peers.clone(), Coherence::new(NodeId(1), 1, control));
+            let sender = Transfers::new(cache.clone(), peers.clone(), coherence(control));
             let (views, leases) = (watch::Sender::new(view(1, [1, 2, 3])), watch::Sender::new(None));
             tokio::spawn(sender.coherence.clone().run(views.subscribe(), leases.subscribe()));
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -314,4 +314,8 @@ async fn senders_share_the_fetches_of_a_receiver() {
         }
         assert_eq!(Arc::strong_count(&peers.0) - 1, expected, "{senders} senders");
     }
+}
+
+fn coherence(control: Arc<dyn Control>) -> Arc<Coherence> {
+    Coherence::new(NodeId(1), 1, control, None, Arc::new(NoDelegations))
 }

@@ -12,27 +12,14 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use forebay_cache::{
-    CachedFile, CachedOptions, CachedSource, ChunkPeers, ChunkRequest, ChunkService, ClusterContext, ClusterSource,
-    Consistency, PeerFetch, Policy, Transfers,
-};
-use forebay_cluster::{
-    NodeLease, View,
-    chunks::{Caller, ChunkProvider, Provided},
-    control::{CallError, Control, Handler, Topic},
-};
-use forebay_coherence::{
-    coherence::{Coherence, FilesHandler},
-    messages::Message,
-};
-use forebay_fixtures::{model::Files, superuser, upstream::Upstream, virtual_time::seed};
+use forebay_cache::{CachedFile, CachedOptions, CachedSource, ChunkPeers, ChunkRequest, ChunkService, ClusterContext, Consistency, PeerFetch, Policy, Transfers};
+use forebay_cluster::{NodeLease, View, chunks::{Caller, ChunkProvider, Provided}, control::{CallError, Control, Handler, Topic}};
+use forebay_coherence::{coherence::{Coherence, FilesHandler}, messages::Message};
+use forebay_fixtures::{model::Files, no_delegations::NoDelegations, superuser, upstream::Upstream, virtual_time::seed};
 use forebay_meta::state::{Changes, Command, NodeDescription, NodeId, NodeState, Reply, State};
-use forebay_proto::cluster::{
-    FileKey, RingEpoch, Version,
-    frame::{ChunkRange, Fetch, Priority},
-};
+use forebay_proto::cluster::{FileKey, RingEpoch, Version, frame::{ChunkRange, Fetch, Priority}};
 use forebay_store::{Cache, CacheOptions, ChunkKey};
-use forebay_vfs::delegation::{ClientLocation, DelegationHost, DelegationRecord, RecallStatus};
+use forebay_vfs::delegation::DelegationHost;
 use tokio::sync::watch;
 
 /// Each node's RAM for data, enough for everything that the tests read.
@@ -76,11 +63,6 @@ impl Net {
 
     pub fn cut_off(&self, node: NodeId) {
         (0..16).map(NodeId).for_each(|other| self.cut(node, other));
-    }
-
-    /// Stops a node from answering on a topic, like an earlier release that lacks it.
-    pub fn remove_handler(&self, node: NodeId, topic: Topic) {
-        self.handlers.lock().unwrap().remove(&(node, topic));
     }
 
     pub fn heal(&self) {
@@ -145,9 +127,6 @@ impl Control for Wire {
     }
 }
 
-/// A node that emulates an earlier release: it reports a hit or a miss, and needs a separate request to fill a chunk.
-const LEGACY_NODE: NodeId = NodeId(3);
-
 impl Wire {
     fn request(&self, epoch: u64, key: ChunkKey) -> (Caller, Fetch) {
         let fetch = Fetch {
@@ -176,10 +155,7 @@ impl ChunkPeers for Wire {
     }
 
     async fn want(&self, from: NodeId, epoch: u64, request: ChunkRequest) -> PeerFetch {
-        let ChunkRequest { key, length, ahead: read_ahead, how, patience: timeout } = request;
-        if from == LEGACY_NODE {
-            return tokio::time::timeout(timeout, self.fetch(from, epoch, key, length, read_ahead)).await.unwrap();
-        }
+        let ChunkRequest { key, how, .. } = request;
         if self.net.is_cut(self.me, from) || !self.net.transmit().await {
             return PeerFetch::Gone;
         }
@@ -221,8 +197,6 @@ pub struct Cluster {
     pub upstream: Arc<Upstream>,
     pub net: Arc<Net>,
     pub members: BTreeMap<NodeId, Member>,
-    /// Whether the cluster version allows parts of chunks.
-    pub has_parts: Arc<AtomicBool>,
     meta: Arc<Mutex<MetadataStore>>,
     task: Option<tokio::task::JoinHandle<()>>,
     clients: HostFactory,
@@ -230,28 +204,6 @@ pub struct Cluster {
 
 /// Returns the host of a node's delegation holders.
 pub type HostFactory = Arc<dyn Fn(NodeId) -> Arc<dyn DelegationHost> + Send + Sync>;
-
-/// A host whose clients hold no delegations.
-struct NoDelegations;
-
-#[async_trait]
-impl DelegationHost for NoDelegations {
-    async fn take_back(&self, _record: &DelegationRecord) -> RecallStatus {
-        RecallStatus::Returned
-    }
-
-    fn sees_to(&self, _record: &DelegationRecord) -> RecallStatus {
-        RecallStatus::NotHere
-    }
-
-    fn whereabouts(&self, _client: u64) -> ClientLocation {
-        ClientLocation::Gone
-    }
-
-    fn are_strays(&self) -> bool {
-        false
-    }
-}
 
 /// The metadata store's node ID in the simulated network.
 pub const META_NODE: NodeId = NodeId(0);
@@ -303,7 +255,6 @@ impl Cluster {
             upstream,
             net: Arc::new(Net { random: Mutex::new(fastrand::Rng::with_seed(seed())), ..Net::default() }),
             members: BTreeMap::new(),
-            has_parts: Arc::new(true.into()),
             meta: Arc::new(Mutex::new(meta)),
             task: None,
             clients,
@@ -338,18 +289,14 @@ impl Cluster {
             (epoch, meta.view(id))
         };
         let wire = Arc::new(Wire { me: id, net: self.net.clone() });
-        let coherence = Coherence::new(id, epoch, wire.clone());
-        let source = ClusterSource::new(self.upstream.clone(), coherence.clone(), EXPORT);
+        let coherence = Coherence::new(id, epoch, wire.clone(), None, (self.clients)(id));
         let cache = Cache::open(CacheOptions::ram(RAM)).unwrap();
         let transfers = Transfers::new(cache.clone(), wire.clone(), coherence.clone());
         self.net.handlers.lock().unwrap().extend(transfers.handlers().map(|(topic, handler)| ((id, topic), handler)));
-        let sharing = ClusterContext::new(source, wire);
-        let has_parts = self.has_parts.clone();
-        sharing.fetch_parts_while(move || has_parts.load(Ordering::Relaxed));
+        let sharing = ClusterContext::new(EXPORT, self.upstream.clone(), coherence.clone(), wire, cache.clone());
         let cached = CachedSource::clustered(EXPORT, sharing, cache.clone(), options, id.0 << 32 | u64::from(epoch));
         let chunks = Arc::new(ChunkService::new(cache));
         chunks.add(&cached);
-        coherence.set_delegation_host((self.clients)(id));
         self.net.handlers.lock().unwrap().extend([
             ((id, Topic::Files), Arc::new(FilesHandler(coherence.clone())) as Arc<dyn Handler>),
             ((id, Topic::Kept), coherence.delegation_handler()),

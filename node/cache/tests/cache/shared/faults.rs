@@ -8,17 +8,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use forebay_cache::{CachedFile, CachedOptions, ClusterSource, Consistency, OnPartition, Policy};
-use forebay_coherence::{
-    coherence::Route,
-    messages::{FileRequest, Response},
-};
+use forebay_cache::{CachedFile, CachedOptions, Consistency, OnPartition, Policy};
+use forebay_coherence::{coherence::Route, messages::{FileRequest, Response}};
 use forebay_fixtures::{File, apply, eventually, superuser};
 use forebay_meta::state::NodeId;
-use forebay_vfs::{
-    Credentials, DirectoryEntry, SetAttributes, SourceError,
-    remote::{LookupOptions, LookupTarget},
-};
+use forebay_vfs::{Credentials, DirectoryEntry, SetAttributes, SourceError, remote::{LookupOptions, LookupTarget}};
 
 use crate::shared::cluster::{Cluster, Member, NAME, options};
 
@@ -213,8 +207,6 @@ async fn file_owner_refuses_request_for_export_with_different_source() {
     assert!(matches!(reply, Ok(Response::Seen(_))), "{reply:?}");
     let reply = one.coherence.request(owner.id, "/x test://y", request()).await;
     assert_eq!(reply, Ok(Response::Failed(SourceError::Unavailable)));
-    let other = ClusterSource::new(cluster.upstream.clone(), one.coherence.clone(), ("/x", "test://y"));
-    assert_ne!(other.name(), NAME);
 }
 
 #[apply(in_virtual_time)]

@@ -107,15 +107,6 @@ async fn small_file_that_has_changed_is_not_taken_from_its_former_owner() {
 }
 
 #[apply(in_virtual_time)]
-async fn former_owner_of_an_earlier_release_is_still_tried() {
-    let mut cluster = warm(3).await;
-    (1..=3).for_each(|node| cluster.net.remove_handler(NodeId(node), Topic::Holdings));
-    cluster.join(NodeId(4), options(Consistency::Scratch)).await;
-    cluster.wait_converged().await;
-    assert_eq!(read_all(&cluster, (1..FILES).step_by(2)).await, 0.0);
-}
-
-#[apply(in_virtual_time)]
 async fn node_that_ignores_the_search_delays_only_the_first_miss_of_each_other_node() {
     let cluster = Cluster::start(3, options(Consistency::Scratch)).await;
     (0..FILES).for_each(|file| cluster.files.put(&file.to_string(), pattern(length(file))));

@@ -4,9 +4,7 @@ use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use bytes::Bytes;
 use forebay_cache::Consistency;
-use forebay_cluster::control::Topic;
 use forebay_fixtures::{apply, model::pattern, superuser};
-use forebay_meta::state::NodeId;
 use forebay_vfs::{SetAttributes, SetTime};
 
 use crate::shared::cluster::{Cluster, Member, options};
@@ -146,18 +144,13 @@ async fn permissions_are_requested_again_after_a_change_that_keeps_the_mode() {
 }
 
 #[apply(in_virtual_time)]
-async fn data_is_fetched_again_under_strict_and_among_earlier_releases() {
-    for consistency in [Consistency::Strict, Consistency::CloseToOpen] {
-        let cluster = warm(consistency, LENGTH, Duration::ZERO).await;
-        if consistency != Consistency::Strict {
-            (1..=3).for_each(|node| cluster.net.remove_handler(NodeId(node), Topic::Inheritance));
-        }
-        for (node, command) in (1..=3).zip(COMMANDS) {
-            run(cluster.node(node), command).await;
-        }
-        pass(3_000).await;
-        assert!(read_everywhere(&cluster, "f", &pattern(LENGTH)).await >= LENGTH, "{consistency:?}");
+async fn data_is_fetched_again_under_strict() {
+    let cluster = warm(Consistency::Strict, LENGTH, Duration::ZERO).await;
+    for (node, command) in (1..=3).zip(COMMANDS) {
+        run(cluster.node(node), command).await;
     }
+    pass(3_000).await;
+    assert!(read_everywhere(&cluster, "f", &pattern(LENGTH)).await >= LENGTH);
 }
 
 #[apply(in_virtual_time)]

@@ -142,18 +142,6 @@ async fn check_evict_and_new_versions_cover_parts() {
 }
 
 #[apply(in_virtual_time)]
-async fn until_the_upgrade_is_finalised_a_miss_fetches_its_own_bytes_or_a_whole_chunk() {
-    let scene = Scene::without_prefetching(3).await;
-    for (has_parts, offset, expected) in [(false, 0, [10, 10, MIB, 0]), (true, 9 * MIB, [BLOCK, 0, 0, 0])] {
-        scene.cluster.has_parts.store(has_parts, Relaxed);
-        for fetched in expected {
-            scene.read(1, offset + 5, 10).await;
-            assert_eq!(scene.take_fetched().await, fetched);
-        }
-    }
-}
-
-#[apply(in_virtual_time)]
 async fn expired_part_does_not_hide_a_newer_one() {
     let ttl = Some(Duration::from_secs(60));
     let scene = Scene::start(1, CachedOptions { ttl, readahead: 0, ..options(Consistency::CloseToOpen) }).await;
@@ -179,13 +167,10 @@ async fn reader_is_read_ahead_whatever_others_have_read_of_its_file() {
 
 #[apply(in_virtual_time)]
 async fn each_byte_is_counted_once_however_many_readers_wait_for_it() {
-    // Node 3 would be of an earlier release, which does not count what it sends.
-    let mut scene = Scene::start(2, options(Consistency::CloseToOpen)).await;
-    scene.cluster.join(NodeId(4), options(Consistency::CloseToOpen)).await;
-    scene.cluster.wait_converged().await;
+    let scene = Scene::start(3, options(Consistency::CloseToOpen)).await;
     scene.cluster.upstream.delay_us.store(5_000, Relaxed);
     for offset in (0..SIZE).step_by(MIB as usize) {
-        futures_util::future::join_all([1, 2, 4].repeat(4).into_iter().map(|node| scene.read(node, offset, MIB))).await;
+        futures_util::future::join_all([1, 2, 3].repeat(4).into_iter().map(|node| scene.read(node, offset, MIB))).await;
     }
     let nodes = scene.cluster.members.values().map(|node| node.cached.counters().served());
     let served = nodes.reduce(|one, other| one.plus(other)).unwrap();

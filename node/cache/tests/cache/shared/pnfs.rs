@@ -16,19 +16,10 @@ use forebay_cache::CachedVolume;
 use forebay_client::{Connection, Session, SessionOptions, layouts};
 use forebay_cluster::control::{CallError, Control, Handlers, ThisNode, Topic};
 use forebay_fixtures::{credential, no_squash, ops, run};
-use forebay_meta::{
-    Command, MetadataStore, Reply,
-    state::{Home, Identity, NodeDescription, NodeId, NodeState},
-};
+use forebay_meta::{Command, MetadataStore, Reply, state::{Identity, NodeDescription, NodeId, NodeState}};
 use forebay_proto::nfs4::{FileHandle, OpReply, Stateid};
-use forebay_server::{
-    cluster_state::devices::Devices,
-    files::Export,
-    front::listener,
-    metrics::NfsMetrics,
-    server::{Server, ServerOptions},
-};
-use forebay_vfs::volume::Volume;
+use forebay_server::{ClusterParts, files::Export, front::listener, server::{Security, Server, ServerOptions, fencing::Sources}};
+use forebay_vfs::{SourceError, volume::Volume};
 use tokio_util::sync::CancellationToken;
 
 use crate::shared::cluster::{Cluster, EXPORT};
@@ -50,6 +41,20 @@ impl Control for Transport {
         let handler = self.0.lock().unwrap().get(&to).and_then(|handlers| handlers.find(topic as u32));
         let handler = handler.ok_or_else(|| CallError::NotSent("nobody answers on this topic yet".into()))?;
         Ok(handler.answer(to, message).await.expect("peer messages should decode"))
+    }
+}
+
+/// No node fails in the metadata store of these servers.
+struct Unfenced;
+
+#[async_trait]
+impl Sources for Unfenced {
+    async fn fence(&self, _: &str, node: NodeId) -> Result<(), SourceError> {
+        panic!("{node:?} has not failed")
+    }
+
+    fn is_connected(&self, _: &str) -> bool {
+        true
     }
 }
 
@@ -84,15 +89,16 @@ impl NfsServers {
             meta.propose(Command::SetNodeState { node, epoch, state: NodeState::Serving }).await.unwrap();
             let source = Arc::new(CachedVolume(member.cached.clone())) as Arc<dyn Volume>;
             let export = Export::new(EXPORT.0.into(), EXPORT.1.into(), no_squash(), source);
-            let (options, metrics) = (ServerOptions::default(), Arc::new(NfsMetrics::new()));
-            let server = Server::start_at(vec![export], meta.clone(), options, metrics, Home { node, epoch }).unwrap();
-            let (server, socket) = (Arc::new(server), listener::bind("127.0.0.1:0".parse().unwrap()).unwrap());
+            let socket = listener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
             let address = socket.local_addr().unwrap();
             let handlers = Arc::new(Handlers::default());
             transport.0.lock().unwrap().insert(node, handlers.clone());
             let this =
                 ThisNode { me: node, epoch, plane: meta.clone(), control: transport.clone(), answerers: handlers };
-            server.share_devices(Devices::start(&this, Some(address)));
+            let (sources, registry) = (Arc::new(Unfenced), member.coherence.clone());
+            let parts = |_| ClusterParts { sources, registry, links: None, client_address: Some(address) };
+            let server =
+                Server::in_cluster(&this, vec![export], ServerOptions::default(), Security::default(), parts).unwrap();
             tokio::spawn(listener::serve(server, socket, drain.clone()));
             addresses.push(address);
         }

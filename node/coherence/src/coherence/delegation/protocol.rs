@@ -18,8 +18,8 @@ use forebay_cluster::{
 };
 use forebay_meta::state::{FileKey, NodeId};
 use forebay_vfs::delegation::{
-    ClaimedDelegations, ClientLocation, DelegationHost, DelegationRecord, DelegationRegistry, DelegationReturn,
-    RecallStatus, Registration,
+    ClaimedDelegations, ClientLocation, DelegationRecord, DelegationRegistry, DelegationReturn, RecallStatus,
+    Registration,
 };
 use futures_util::future::join_all;
 
@@ -45,12 +45,6 @@ pub(super) struct FetchedRecords {
 }
 
 impl Coherence {
-    /// Sets the host through which this node's clients are recalled.
-    pub fn set_delegation_host(&self, host: Arc<dyn DelegationHost>) {
-        // Called once, before the node serves.
-        let _ = self.registry.host.set(host);
-    }
-
     /// The handler for [`Topic::Kept`](forebay_cluster::control::Topic::Kept).
     pub fn delegation_handler(self: &Arc<Self>) -> Arc<dyn Handler> {
         rpc::handler::<Message, _>(Arc::new(DelegationService(self.clone())))
@@ -78,9 +72,7 @@ impl Coherence {
         confirmed: &mut Vec<u64>,
         deadline: Instant,
     ) -> bool {
-        while self.registry.table.lock().waits_for_orphans(self.now())
-            && self.registry.host.get().is_some_and(|host| host.are_strays())
-        {
+        while self.registry.table.lock().waits_for_orphans(self.now()) && self.registry.host.are_strays() {
             if Instant::now() >= deadline {
                 return false;
             }
@@ -114,8 +106,8 @@ impl Coherence {
 
     /// The node that receives a recall: the client's current home node, or else the one in the record.
     pub(super) fn home_node(&self, record: &DelegationRecord) -> NodeId {
-        match self.registry.host.get().map(|host| host.whereabouts(record.client)) {
-            Some(ClientLocation::At(node)) => node,
+        match self.registry.host.whereabouts(record.client) {
+            ClientLocation::At(node) => node,
             _ => record.home,
         }
     }
@@ -123,9 +115,9 @@ impl Coherence {
     /// Whether the mutating node has recalled its own client's delegation, or that client is the writer. A client that
     /// has just begun to migrate from there briefly has no home node.
     async fn confirm_local_recall(&self, writer: NodeId, record: &DelegationRecord) -> bool {
-        let status = match self.registry.host.get() {
-            Some(host) if writer == self.me => host.sees_to(record),
-            _ => self
+        let status = match writer == self.me {
+            true => self.registry.host.sees_to(record),
+            false => self
                 .send(writer, &Message::ConfirmRecall(record.clone()), RPC_TIMEOUT)
                 .await
                 .map_or(RecallStatus::NotHere, Response::into_status),
@@ -135,9 +127,9 @@ impl Coherence {
 
     /// Recalls a delegation. Returns whether it has been returned or revoked.
     pub(super) async fn recall_at_home(&self, home: NodeId, record: &DelegationRecord) -> bool {
-        let status = match self.registry.host.get() {
-            Some(host) if home == self.me => host.take_back(record).await,
-            _ => self
+        let status = match home == self.me {
+            true => self.registry.host.take_back(record).await,
+            false => self
                 .send(home, &Message::Recall(record.clone()), RPC_TIMEOUT)
                 .await
                 .map_or(RecallStatus::NotHere, Response::into_status),
@@ -161,11 +153,11 @@ impl Coherence {
             self.registry.table.lock().mark_reachable(file, client);
             return status == RecallStatus::Returned;
         }
-        if self.registry.host.get().is_some_and(|host| host.whereabouts(client) == ClientLocation::Gone) {
+        if self.registry.host.whereabouts(client) == ClientLocation::Gone {
             self.remove_record(record);
             return true;
         }
-        let (now, lease_ms) = (self.now(), self.registry.host.get().map_or(0, |host| host.lease_ms()));
+        let (now, lease_ms) = (self.now(), self.registry.host.lease_ms());
         // Without a quorum no node can adopt the client, so its delegation is not revoked.
         let is_revoked = self.inner.read().owner.has_lease(now)
             && self.registry.table.lock().revoke_if_overdue(file, client, lease_ms, now);
@@ -264,9 +256,8 @@ impl Coherence {
 
     /// Drops the records of clients that are no longer in the metadata store.
     pub(crate) fn prune_clients(&self) {
-        if let Some(host) = self.registry.host.get() {
-            self.registry.table.lock().prune_clients(|client| host.whereabouts(client) != ClientLocation::Gone);
-        }
+        let host = &self.registry.host;
+        self.registry.table.lock().prune_clients(|client| host.whereabouts(client) != ClientLocation::Gone);
     }
 
     fn records_response(&self, table: &DelegationTable, records: Vec<DelegationRecord>) -> Response {
@@ -297,15 +288,8 @@ impl Coherence {
                 returns.into_iter().for_each(|entry| table.apply_return(entry));
                 Response::Done
             }
-            Message::Recall(record) => match self.registry.host.get() {
-                Some(host) => Response::from_status(host.take_back(&record).await),
-                None => Response::ClientAbsent,
-            },
-            Message::ConfirmRecall(record) => self
-                .registry
-                .host
-                .get()
-                .map_or(Response::ClientAbsent, |host| Response::from_status(host.sees_to(&record))),
+            Message::Recall(record) => Response::from_status(self.registry.host.take_back(&record).await),
+            Message::ConfirmRecall(record) => Response::from_status(self.registry.host.sees_to(&record)),
             Message::Claim { client, after } => {
                 let mut table = self.registry.table.lock();
                 let records = table.claim(client, from, after, PAGE_MAX);

@@ -3,9 +3,9 @@
 //! A host is an address and the caller name of its NLM calls. NFS calls have only the machine name of their credentials.
 //! Linux sends the same in both. Where they differ, the host's record has both, as `CALLER (MACHINE)`.
 
-use std::{net::IpAddr, sync::atomic::Ordering};
+use std::net::IpAddr;
 
-use forebay_meta::state::{Bytes, Feature, FileKey, Host, HostName, Hosts, State, StateOwner};
+use forebay_meta::state::{Bytes, FileKey, Host, HostName, Hosts, State, StateOwner};
 use forebay_proto::nfs3::nlm::Region;
 
 use crate::ops::Context;
@@ -44,7 +44,7 @@ pub(super) fn is_named(host: &Host, name: &[u8]) -> bool {
 
 fn host_name(state: &State, address: IpAddr, caller: &[u8], machine: &[u8]) -> HostName {
     let plain = (address, caller.into());
-    if state.hosts().id(&plain).is_some() || !state.supports(Feature::LockRules) {
+    if state.hosts().id(&plain).is_some() {
         return plain;
     }
     match state.hosts().at(address).find(|(_, host)| names(host).0 == caller) {
@@ -74,7 +74,7 @@ pub(super) fn owner_of(
         let named =
             |address: &str| StateOwner { clientid, name: Bytes([&svid.to_be_bytes(), address.as_bytes()].concat()) };
         let (plain, qualified) = (named(""), named(&arrival.local.to_canonical().to_string()));
-        let is_direct = cx.server.nlm.has_no_balancer.load(Ordering::Relaxed) && state.supports(Feature::LockRules);
+        let is_direct = cx.server.options.has_no_balancer;
         let is_qualified =
             arrival.is_floating || state.locks.holds(file, &qualified) || is_direct && !state.locks.holds(file, &plain);
         if is_qualified { qualified } else { plain }

@@ -12,7 +12,6 @@ mod waiting;
 
 use std::{net::IpAddr, sync::Arc};
 
-use forebay_meta::state::Feature;
 pub(crate) use forebay_proto::nfs3::nlm::PROGRAM;
 use forebay_proto::{
     nfs3::nlm::{self, Call},
@@ -36,7 +35,7 @@ pub(super) async fn handle(
     origin: Origin<'_>,
     call: rpc::Call,
 ) -> Option<Encoded> {
-    if call.header.version != nlm::VERSION || !server.plane.read(|state| state.supports(Feature::Nfs3Locks)) {
+    if call.header.version != nlm::VERSION {
         return Some(refusal::reply(call));
     }
     let (xid, is_asynchronous) = (call.header.xid, (6..=9).contains(&call.header.procedure));

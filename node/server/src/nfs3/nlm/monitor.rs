@@ -12,7 +12,7 @@ use std::{
 
 use forebay_meta::{
     Command, Reply,
-    state::{Feature, FileKey, Host, HostChange, HostName, Sighting},
+    state::{FileKey, Host, HostChange, HostName, Sighting},
 };
 use forebay_proto::{
     nfs3::{nlm, nsm},
@@ -131,9 +131,6 @@ impl Server {
         probed: Option<Sighting>,
         is_active: bool,
     ) -> Vec<(u64, u64, Sighting)> {
-        // Below cluster version 4, a replaced lock manager would end the locks.
-        let is_harmless = || self.plane.read(|state| state.supports(Feature::LockRules) || !state.locks.has_client(id));
-        let probed = probed.filter(|probed| *probed != Sighting::Replaced || is_harmless());
         probed.into_iter().chain(is_active.then_some(Sighting::Active)).map(|it| (id, host.seen_ms, it)).collect()
     }
 

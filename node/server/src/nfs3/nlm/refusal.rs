@@ -28,9 +28,7 @@ pub(super) fn reply(Call { header, mut arguments }: Call) -> Encoded {
     };
     if status == DENIED_NOLOCKS {
         static LOGGED: std::sync::Once = std::sync::Once::new();
-        LOGGED.call_once(|| {
-            tracing::warn!("refusing an NLM lock: it is a share or of NLM 1 to 3, or the upgrade is not finalised")
-        });
+        LOGGED.call_once(|| tracing::warn!("refusing an NLM lock: it is a share, or of NLM 1 to 3"));
     }
     let mut writer = Writer::new();
     ReplyHeader::Accepted(AcceptStatus::Success).encode(header.xid, &mut writer);

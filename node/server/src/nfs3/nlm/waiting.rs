@@ -11,10 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use forebay_meta::{
-    Reply as Applied,
-    state::{Feature, HostChange},
-};
+use forebay_meta::{Reply as Applied, state::HostChange};
 use forebay_proto::{
     nfs3::nlm::{Granted, LockArgs, Status as Nlm, TestArgs},
     nfs4::Status,
@@ -115,30 +112,25 @@ pub(super) async fn wait(
     // A host without a record has not been probed. It can only be waiting for an NFSv4 client of a standalone node.
     let is_reachable = || server.plane.read(|state| state.hosts().host(id).is_some_and(|host| host.is_reachable));
     let is_proven = || server.nlm.waiters.callbacks() == Callbacks::Accepted && is_reachable();
-    // Below cluster version 4 every waiter keeps others waiting, so it is made to return in 5 s. A signal in that pause
-    // makes Linux unlock the range, including what it had before.
-    let may_stay_away =
-        server.plane.read(|state| state.supports(Feature::LockRules) || state.locks.holds(key, &lock.owner));
-    let ask_again = if may_stay_away { Nlm::Blocked } else { Nlm::DeniedGracePeriod };
     // The queue is full, or this is a retransmission of a request that has left it.
     if is_queued && !server.plane.read(|state| state.locks.is_queued(key, &lock)) {
-        return Ok(ask_again);
+        return Ok(Nlm::Blocked);
     }
     let is_reserved = || server.plane.read(|state| is_queued && state.locks.conflict(key, &lock).is_none());
     while began.elapsed() < if is_reserved() { RESERVED_HOLD } else { HOLD } && !is_proven() {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let Some(_turn) = waiter.turn.resume().await else { return Ok(ask_again) };
+        let Some(_turn) = waiter.turn.resume().await else { return Ok(Nlm::Blocked) };
         if waiter.is_due(server) {
             cx.began = Instant::now();
             match waiter.attempt(cx).await? {
                 Attempt::Granted => return Ok(Nlm::Granted),
-                Attempt::Withdrawn => return Ok(ask_again),
+                Attempt::Withdrawn => return Ok(Nlm::Blocked),
                 Attempt::Blocked => {}
             }
         }
     }
     if !is_reachable() || matches!(server.nlm.waiters.callbacks(), Callbacks::Refused(_)) || server.is_draining() {
-        return Ok(ask_again);
+        return Ok(Nlm::Blocked);
     }
     let (server, caller) = (Arc::downgrade(server), cx.caller.clone());
     tokio::spawn(async move {

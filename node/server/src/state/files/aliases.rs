@@ -1,7 +1,7 @@
 //! The keys under which this node's clients have locked each file.
 //!
 //! A file has a key for each of its filehandles. On a standalone node this table makes their byte-range locks conflict.
-//! In a cluster the metadata store does, and learns from here of the locks that precede cluster version 3.
+//! In a cluster the metadata store does.
 
 use ahash::HashMap;
 use forebay_meta::state::matching_identities;
@@ -67,12 +67,6 @@ impl StateTable {
 
     fn conflict_under(&self, key: StateKey, requested: Requested<'_>) -> Option<LockConflict> {
         self.of(key).test_lock(key, requested.owner, requested.range, requested.write)
-    }
-
-    /// The keys that were recently locked, with their identities.
-    pub(crate) fn locked_keys(&self) -> Vec<(StateKey, FileKey)> {
-        let aliases = self.aliases.lock();
-        aliases.keys.iter().flat_map(|(identity, keys)| keys.iter().map(|key| (*key, *identity))).collect()
     }
 }
 

@@ -1,20 +1,19 @@
 //! The NFSv3 source over TLS (RFC 9289), against Forebay's own server.
 
 use bytes::Bytes;
-use forebay_config::encryption;
 use forebay_vfs::remote::{Health, LookupOptions, LookupTarget, RemoteSource as _};
 
 use crate::{
     common::{Lab, authority::Authority, credential, nfs3_client::Client},
     nfs3_source::{connect, user, wait_until_up},
+    nfs4_source::start_with_tls,
 };
 
 #[tokio::test]
 async fn source_that_requires_tls_is_accessed_over_tls() {
     let (lab, authority) = (Lab::default(), Authority::new());
     std::fs::write(lab.path("file"), "content").unwrap();
-    let running = lab.start().await;
-    encryption::enable(&running.server, &authority.files("127.0.0.1", true)).unwrap();
+    let running = start_with_tls(&lab, &authority).await;
     let port = running.address.port();
     let (clear, other_ca) = (connect(port, |_| ()), Authority::new().client(None));
     let distrusting = connect(port, |options| options.encrypts = Some(other_ca));
@@ -34,11 +33,12 @@ async fn source_that_requires_tls_is_accessed_over_tls() {
 #[tokio::test]
 async fn mount_falls_back_to_plaintext_if_mountd_lacks_tls() {
     let (lab, mounts, authority) = (Lab::default(), Lab::default(), Authority::new());
-    let (running, mountd) = (lab.start().await, mounts.start().await);
+    let (plain, mountd) = (lab.start().await, mounts.start().await);
     // Both servers share a file system and a filehandle key, and number file systems in order of first use. The root
     // filehandle of one is therefore valid at the other.
-    Client::connect(running.address, credential(0)).await.mount("/data").await;
-    encryption::enable(&running.server, &authority.files("127.0.0.1", true)).unwrap();
+    Client::connect(plain.address, credential(0)).await.mount("/data").await;
+    plain.stop().await;
+    let running = start_with_tls(&lab, &authority).await;
     let source = connect(running.address.port(), |options| {
         options.mount_port = Some(mountd.address.port());
         options.encrypts = Some(authority.client(None));

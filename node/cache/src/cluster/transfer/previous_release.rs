@@ -1,0 +1,41 @@
+//! A node of release 0.3.0 offers the chunks in its RAM on a topic of their own.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use forebay_cluster::{
+    control::Topic,
+    rpc::{Empty, Postcard, Rpc, Service},
+};
+use forebay_meta::state::NodeId;
+use forebay_store::{ChunkKey, ResidentChunk};
+use serde::{Deserialize, Serialize};
+
+use super::{Offer, Offered, Transfers};
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct RamOffer {
+    /// The ring that assigns the chunks to the receiver.
+    epoch: u64,
+    /// The file, version, index, length and expiry of each.
+    chunks: Vec<(u128, u64, u32, u32, Option<u64>)>,
+}
+
+impl Rpc for RamOffer {
+    const TOPIC: Topic = Topic::Chunks;
+    const TIMEOUT: Duration = Offer::TIMEOUT;
+    type Response = ();
+    type RequestEncoding = Postcard;
+    type ResponseEncoding = Empty;
+}
+
+#[async_trait]
+impl Service<RamOffer> for Transfers {
+    async fn handle(&self, from: NodeId, RamOffer { epoch, chunks }: RamOffer) -> Option<()> {
+        self.coherence.wait_for_ring(epoch).await;
+        let offered = |(file, version, index, length, expires)| {
+            Offered::in_ram(ResidentChunk { key: ChunkKey { file, version, index }, length, expires })
+        };
+        self.handle(from, Offer(chunks.into_iter().map(offered).collect())).await.map(drop)
+    }
+}
