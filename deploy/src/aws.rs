@@ -22,12 +22,12 @@ use aws_smithy_runtime_api::client::{
     http::{HttpConnectorSettings, SharedHttpClient, SharedHttpConnector, http_client_fn},
     orchestrator::HttpResponse,
 };
+use backon::{ExponentialBuilder, Retryable as _};
 
 use crate::{
     cloudwatch::Publisher,
     errors::{Failure, Reason},
     imds::Imds,
-    jitter,
     lifecycle::Hook,
     metrics::Datum,
     peers::Instance,
@@ -42,7 +42,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 const CALL_TIMEOUT: Duration = Duration::from_secs(12);
 /// Maximum attempts per call, with jittered backoff.
 const ATTEMPTS_MAX: u32 = 3;
-/// Backoff before the second attempt of a call made without the SDK. It doubles before the third.
+/// The longest backoff before the second attempt of a call made without the SDK. It doubles before the third.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// EC2 accepts 200 values in all filters of a request.
 const FILTER_VALUES_MAX: usize = 100;
@@ -197,21 +197,19 @@ impl Aws {
 
     /// Makes a call without the SDK, with retries. Returns the body of the response.
     async fn post(&self, service: (&str, &str), form: &str) -> Result<String, Failure> {
-        let mut attempts = 1;
-        loop {
+        let attempt = || async {
             let put = query_api::post(&self.config, &self.connector, service, form.to_owned());
             let put = tokio::time::timeout(CALL_TIMEOUT, put).await;
-            let why = || "timed out".to_owned();
-            let put = put.unwrap_or_else(|_| Err(Failure { reason: Reason::Unreachable, why: why() }));
-            let is_transient = |reason| matches!(reason, Reason::Unreachable | Reason::Throttled | Reason::Failing);
-            match put {
-                Err(failure) if attempts < ATTEMPTS_MAX && is_transient(failure.reason) => {
-                    tokio::time::sleep((RETRY_DELAY * attempts).mul_f64(jitter())).await;
-                    attempts += 1;
-                }
-                put => return put,
-            }
-        }
+            put.unwrap_or_else(|_| Err(Failure { reason: Reason::Unreachable, why: "timed out".into() }))
+        };
+        let delays = ExponentialBuilder::new().with_min_delay(RETRY_DELAY / 2).with_jitter();
+        let is_transient =
+            |it: &Failure| matches!(it.reason, Reason::Unreachable | Reason::Throttled | Reason::Failing);
+        attempt
+            .retry(delays.with_max_times(ATTEMPTS_MAX as usize - 1))
+            .sleep(tokio::time::sleep)
+            .when(is_transient)
+            .await
     }
 
     /// Returns the instance's target health, such as `healthy` or `unhealthy: Target.FailedHealthChecks`, or `None` if

@@ -6,8 +6,6 @@
 //!
 //! Invariant: no failure here stops a node from serving. Failed calls are recorded in [`errors`] and retried.
 
-use std::hash::{BuildHasher, RandomState};
-
 pub mod aws;
 pub mod cloudwatch;
 pub mod errors;
@@ -25,7 +23,7 @@ pub use cloudwatch::Publisher;
 pub use fleet::{Fleet, Node};
 pub use metrics::MetricSample;
 
-/// Returns a jitter factor from 0.8 to 1.2, so that nodes that started together do not poll together.
+/// Returns a factor from 0.8 to 1.2 for a polling interval, so that nodes that started together do not poll together.
 pub(crate) fn jitter() -> f64 {
-    0.8 + 0.4 * (RandomState::new().hash_one(0) % 1_000) as f64 / 1_000.0
+    0.8 + 0.4 * fastrand::f64()
 }

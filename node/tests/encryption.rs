@@ -210,7 +210,8 @@ async fn certificates_are_read_again_when_they_change() {
     let running = start(&lab, &files).await;
     let offered = running.server.encryption().unwrap().clone();
     let following = tokio::spawn(encryption::reload_on_change(offered, files.clone(), Duration::from_millis(20)));
-    assert!(encrypted(&running, "a", authority.client(None)).await.is_err(), "the certificate is for another name");
+    let refusal = format!("{:?}", encrypted(&running, "a", authority.client(None)).await.err());
+    assert!(refusal.contains("NotValidForName"), "{refusal}");
     // Leave the files incomplete at first, as during a copy.
     std::fs::write(&files.key, "").unwrap();
     tokio::time::sleep(Duration::from_millis(100)).await;

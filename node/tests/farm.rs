@@ -66,10 +66,18 @@ impl Farm {
     /// Starts a source with a directory tree, for a cluster of `expect` nodes. No node is started.
     pub fn new(expect: usize) -> Self {
         // Loopback addresses that no other test has.
+        Self::in_first_free(std::iter::repeat_with(|| (fastrand::u8(40..240), fastrand::u8(1..250))), expect)
+    }
+
+    /// A farm at the addresses 127.`net`.0/24.
+    pub fn at(net: (u8, u8), expect: usize) -> Self {
+        Self::in_first_free([net].into_iter(), expect)
+    }
+
+    fn in_first_free(mut nets: impl Iterator<Item = (u8, u8)>, expect: usize) -> Self {
         let reserve =
             |net: (u8, u8)| Some((net, TcpListener::bind((Ipv4Addr::new(127, net.0, net.1, 254), NFS)).ok()?));
-        let mut nets = std::iter::repeat_with(|| (fastrand::u8(40..240), fastrand::u8(1..250)));
-        let (net, _reservation) = nets.find_map(reserve).unwrap();
+        let (net, _reservation) = nets.find_map(reserve).expect("another run of this test has its addresses");
         let home = tempfile::tempdir().unwrap();
         std::fs::create_dir(home.path().join("tree")).unwrap();
         std::fs::write(home.path().join("token"), TOKEN).unwrap();
@@ -130,7 +138,7 @@ impl Farm {
         let seeds: Vec<_> = (0..self.seeds).filter(|_| !has_flag("--join")).map(|seed| self.control(seed)).collect();
         let mut command = self.command(node);
         command.member(self.control(node), self.address(node, PEER), &seeds, Some(self.expect).filter(|it| node < *it));
-        command.args(["--cluster=farm", "--lease-seconds=10"]);
+        command.arg("--cluster=farm").args((!has_flag("--lease-seconds")).then_some("--lease-seconds=10"));
         command.arg(format!("--export=/tree=nfs://{}/tree,{}", self.source_address(), self.options));
         if !has_flag("--token-file") {
             command.arg("--token-file").arg(self.home.path().join("token"));

@@ -566,7 +566,7 @@ async fn exhausted_budget_delays_warm_without_failures() {
     ))));
     // Reads cost a third, so 10 MiB in total. Issued all at once, they would wait longer than a request may.
     let budget = Budget::new(BudgetMode::Provisioned { rate: MIB as f64 }, None, 0.0);
-    let metered = MeteredSource::new(upstream.clone(), budget, "test");
+    let metered = MeteredSource::new(upstream.clone(), budget, "test", None);
     let cached = CachedSource::new(("/x", "test://x"), metered, ram_cache(), CachedOptions::default(), 1);
     let (top, above) = cached.resolve_path(&superuser(), b"").await.unwrap();
     let target =

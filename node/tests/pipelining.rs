@@ -27,7 +27,7 @@ async fn a_burst_of_large_reads_never_stalls() {
         export: vec![format!("/x=file://{},no_root_squash", directory.path().display())],
         ..Options::default()
     };
-    let config = Settings::resolve(flags, Options::default()).unwrap();
+    let config = Settings::resolve(flags).unwrap();
     let metrics = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder().handle();
     let node = run::Node::start(config, metrics, None).await.unwrap();
     let session = Session::open(&SessionOptions::new(node.nfs, "burst", 0, 0)).await.unwrap();

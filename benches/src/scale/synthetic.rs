@@ -5,11 +5,10 @@
 use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_vfs::{
-    AccessMask, FileAttributes, FileKind, NewObject, ObjectId, SetAttributes, SourceError, SourceFsid, SourceHandle,
-    SpaceAttributes, Time,
+    AccessMask, FileAttributes, FileKind, ObjectId, SourceError, SourceFsid, SourceHandle, Time,
     remote::{
-        AttributeSource, Committed, CreateResult, DataRead, DirectoryChange, Health, LookupOptions, LookupResult,
-        LookupTarget, ObjectInfo, Page, PageEntry, RemoteSource, RequestContext, WccData, Written,
+        Answer, AttributeSource, Change, Changed, Health, LookupResult, LookupTarget, ObjectInfo, Page, PageEntry,
+        Query, RemoteSource, RequestContext,
     },
 };
 
@@ -139,46 +138,8 @@ impl Synthetic {
 
 const READ_ONLY: SourceError = SourceError::Errno(libc::EROFS);
 
-#[async_trait]
-impl RemoteSource for Synthetic {
-    fn health(&self) -> Health {
-        Health::Up
-    }
-
-    async fn root(&self, _: &RequestContext) -> SourceResult<ObjectInfo> {
-        Ok(Object::Root.info())
-    }
-
-    async fn lookup_attributes(
-        &self,
-        _: &RequestContext,
-        target: &LookupTarget,
-        _: LookupOptions,
-    ) -> SourceResult<LookupResult> {
-        self.lookup_target(target)
-    }
-
-    async fn lookup_attributes_many(
-        &self,
-        _: &RequestContext,
-        targets: &[LookupTarget],
-        _: LookupOptions,
-    ) -> SourceResult<Vec<SourceResult<LookupResult>>> {
-        Ok(targets.iter().map(|target| self.lookup_target(target)).collect())
-    }
-
-    async fn parent(&self, _: &RequestContext, _: &ObjectId) -> SourceResult<ObjectInfo> {
-        Ok(Object::Root.info())
-    }
-
-    async fn read_directory(
-        &self,
-        _: &RequestContext,
-        dir: &ObjectId,
-        cookie: u64,
-        _: u64,
-        bytes: u32,
-    ) -> SourceResult<Page> {
+impl Synthetic {
+    fn page(&self, dir: &ObjectId, cookie: u64, bytes: u32) -> SourceResult<Page> {
         let dir = Object::from_id(dir)?;
         let count = if dir == Object::Root { self.directories } else { FILES };
         let from = cookie.saturating_sub(FIRST_COOKIE - 1);
@@ -199,67 +160,27 @@ impl RemoteSource for Synthetic {
             fresh: true,
         })
     }
+}
 
-    async fn space(&self, _: &RequestContext, _: &ObjectId) -> SourceResult<SpaceAttributes> {
-        Err(SourceError::UNSUPPORTED)
+#[async_trait]
+impl RemoteSource for Synthetic {
+    fn health(&self) -> Health {
+        Health::Up
     }
 
-    async fn read(&self, _: &RequestContext, _: &ObjectId, _: u64, _: u32) -> SourceResult<DataRead> {
-        Err(SourceError::UNSUPPORTED)
+    async fn query(&self, _: &RequestContext, query: &Query) -> SourceResult<Answer> {
+        match query {
+            Query::Root | Query::Parent(_) => Ok(Answer::Object(Object::Root.info())),
+            Query::Lookup(target, _) => self.lookup_target(target).map(Answer::Lookup),
+            Query::LookupMany(targets, _) => {
+                Ok(Answer::Lookups(targets.iter().map(|it| self.lookup_target(it)).collect()))
+            }
+            Query::ReadDirectory { dir, cookie, bytes, .. } => self.page(dir, *cookie, *bytes).map(Answer::Page),
+            _ => Err(SourceError::UNSUPPORTED),
+        }
     }
 
-    async fn read_link(&self, _: &RequestContext, _: &ObjectId) -> SourceResult<Bytes> {
-        Err(SourceError::UNSUPPORTED)
-    }
-
-    async fn write(&self, _: &RequestContext, _: &ObjectId, _: u64, _: Bytes, _: bool) -> SourceResult<Written> {
-        Err(READ_ONLY)
-    }
-
-    async fn commit(&self, _: &RequestContext, _: &ObjectId) -> SourceResult<Committed> {
-        Err(READ_ONLY)
-    }
-
-    async fn set_attributes(&self, _: &RequestContext, _: &ObjectId, _: &SetAttributes) -> SourceResult<WccData> {
-        Err(READ_ONLY)
-    }
-
-    async fn create(
-        &self,
-        _: &RequestContext,
-        _: &ObjectId,
-        _: &[u8],
-        _: bool,
-        _: &SetAttributes,
-    ) -> SourceResult<CreateResult> {
-        Err(READ_ONLY)
-    }
-
-    async fn make(
-        &self,
-        _: &RequestContext,
-        _: &ObjectId,
-        _: &[u8],
-        _: &NewObject,
-        _: &SetAttributes,
-    ) -> SourceResult<CreateResult> {
-        Err(READ_ONLY)
-    }
-
-    async fn link(&self, _: &RequestContext, _: &ObjectId, _: &ObjectId, _: &[u8]) -> SourceResult<DirectoryChange> {
-        Err(READ_ONLY)
-    }
-
-    async fn remove(&self, _: &RequestContext, _: &ObjectId, _: &[u8]) -> SourceResult<DirectoryChange> {
-        Err(READ_ONLY)
-    }
-
-    async fn rename(
-        &self,
-        _: &RequestContext,
-        _: (&ObjectId, &[u8]),
-        _: (&ObjectId, &[u8]),
-    ) -> SourceResult<(DirectoryChange, DirectoryChange)> {
+    async fn mutate(&self, _: &RequestContext, _: Change<'_>) -> SourceResult<Changed> {
         Err(READ_ONLY)
     }
 }

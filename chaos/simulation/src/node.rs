@@ -52,7 +52,7 @@ pub(crate) fn settings(machine: usize, data_dir: &Path, setup: Setup) -> Setting
         },
         ..Options::default()
     };
-    let mut settings = Settings::resolve(flags, Options::default()).expect("the options are valid");
+    let mut settings = Settings::resolve(flags).expect("the options are valid");
     settings.backup.key = setup.key;
     settings
 }

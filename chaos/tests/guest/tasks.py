@@ -49,7 +49,7 @@ VARIABLE_TEXT = [
     # Addresses, parts of names, a number alone, 100% and the counts that a page relies on must be equal.
     (r"(?<![\w./=-])(?!100%|^[\d.]+$)\d+(\.\d+)?(?![\w.]*\w| (nodes?|files?|failed|exports)\b)", "N"),
     (r"\b(N (file|client))s\b", r"\1"),
-    (r" (from|wait)=\w+|(?<=^Main cause:).*", ""),
+    (r" (from|wait)=\w+", ""),
     (r"\bleader\b", "voter"),
 ]
 

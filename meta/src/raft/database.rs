@@ -110,7 +110,7 @@ fn options(cache_bytes: usize) -> Options {
 
 fn table_options(cache_bytes: usize) -> BlockBasedOptions {
     let mut tables = BlockBasedOptions::default();
-    // Release 0.1.0 uses RocksDB 7.8, which cannot read later formats. This keeps a rollback possible.
+    // A fixed format keeps a rollback possible when RocksDB changes its default.
     tables.set_format_version(5);
     tables.set_block_cache(&Cache::new_lru_cache(cache_bytes));
     tables.set_bloom_filter(BLOOM_BITS, false);

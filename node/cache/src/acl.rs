@@ -1,7 +1,7 @@
 //! Caches ACLs, which NFSv3 clients request for every file that they list and every directory in which they create one.
 use std::{borrow::Cow, sync::Arc, time::Instant};
 
-use forebay_vfs::{Credentials, SetAttributes, SourceError, acl::Acl};
+use forebay_vfs::{Credentials, SetAttributes, SourceError, acl::Acl, remote::SourceCalls as _};
 
 use crate::{
     CachedFile, CachedSource,

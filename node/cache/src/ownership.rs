@@ -16,7 +16,9 @@ use forebay_store::{
 };
 use forebay_vfs::{
     FileAttributes, ObjectId, SourceError,
-    remote::{DataRead, LookupOptions, LookupResult, LookupTarget, Page, RemoteSource, RequestContext},
+    remote::{
+        DataRead, LookupOptions, LookupResult, LookupTarget, Page, RemoteSource, RequestContext, SourceCalls as _,
+    },
 };
 
 use crate::{CHUNK, counters::CachedCounters, dir_page::OwnershipStamp, file::FileState};

@@ -37,7 +37,7 @@ use forebay_store::{
 };
 use forebay_vfs::{
     Credentials, FileKind, ObjectId, SourceError,
-    remote::{LookupOptions, LookupTarget, Purpose, RequestContext},
+    remote::{LookupOptions, LookupTarget, Purpose, RequestContext, SourceCalls as _},
     volume::caching::Client,
 };
 use futures_util::{FutureExt, future::BoxFuture};

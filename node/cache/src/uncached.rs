@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Instant};
 use bytes::Bytes;
 use forebay_vfs::{
     Credentials, FileKind, SeekWhat, SourceError, SpaceAttributes,
-    remote::{LookupOptions, LookupTarget},
+    remote::{LookupOptions, LookupTarget, SourceCalls as _},
 };
 
 use crate::{CachedFile, CachedSource, context::Miss, for_client, freshness::Operation, policy::version_of};

@@ -15,7 +15,7 @@ use forebay_vfs::{
     SourceFsid, SourceHandle, SpaceAttributes, XattrSet,
     acl::{Acl, AclModel},
     referral::Referral,
-    remote::{DirectoryChange, LookupOptions, LookupTarget, OpenPin},
+    remote::{DirectoryChange, LookupOptions, LookupTarget, OpenPin, SourceCalls as _},
     volume::{
         AccessAndAttributes, Created, EntrySink, FileAt, ListLimits, MaxAge, NameIn, NeedsPin, Object, PinnedFile,
         Renamed, Volume, WriteDone, caching::CachingVolume, downcast, downcast_arc,

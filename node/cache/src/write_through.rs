@@ -12,7 +12,7 @@ use forebay_vfs::{
     Credentials, FileAttributes, FileKind, NewObject, SetAttributes, SourceError, XattrSet,
     acl::Acl,
     remote::{
-        CreateResult, DirectoryChange, OpenPin, WccData,
+        CreateResult, DirectoryChange, OpenPin, SourceCalls as _, WccData,
         relink::{Relink, Relinked},
     },
     volume::WriteDone,
@@ -327,7 +327,7 @@ impl CachedSource {
     ) -> Result<DirectoryChange, SourceError> {
         let (dir_mutation, file_mutation) = (Mutation::begin(self, dir), Mutation::begin(self, file));
         // A stale error does not identify the object, so neither is marked as gone.
-        let linked = self.relink(user, file, Relink::Link { to: (&dir.id(), name) }).await?;
+        let linked = self.relink(user, file, Relink::Link { file: &file.id(), to: (&dir.id(), name) }).await?;
         let dir_change = linked.directories.1;
         self.end_directory(dir_mutation, &dir_change, &[(name, Some(file.key()))]);
         file_mutation.end_relink(linked.file.as_ref());
@@ -343,8 +343,7 @@ impl CachedSource {
                 && matches!(how, Relink::Remove { .. });
             self.inheritances.is_enabled() && may_inherit(&state.attributes) && !is_last_link
         };
-        let (remote, ctx) = (&*self.context.remote, for_client(user));
-        if is_watched { remote.relink(&ctx, &file.id(), how).await } else { how.send(remote, &ctx, &file.id()).await }
+        self.context.remote.relink(&for_client(user), how, is_watched.then_some(&file.id())).await
     }
 
     /// Removes a name. With `silly_rename` the file is silly-renamed instead, and removed when the [`SillyRename`] is
@@ -433,7 +432,14 @@ impl CachedSource {
         let (ctx, old_entry, new_entry) = (for_client(user), (&from.id(), old), (&to.id(), new));
         // On failure, dropping `silly` removes the silly-rename link again.
         let renamed = match &moved {
-            Some(file) => self.relink(user, file, Relink::Rename { from: old_entry, to: new_entry, is_proven }).await?,
+            Some(file) => {
+                self.relink(
+                    user,
+                    file,
+                    Relink::Rename { from: old_entry, to: new_entry, proven: is_proven.then_some(&file.id()) },
+                )
+                .await?
+            }
             None => Relinked::new(self.context.remote.rename(&ctx, old_entry, new_entry).await?, None),
         };
         let (from_change, to_change) = renamed.directories;

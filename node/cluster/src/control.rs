@@ -17,16 +17,16 @@ pub const MESSAGE_MAX: usize = 4 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u32)]
 pub enum Topic {
-    /// Node leases, joining and leaving.
+    /// Announcements of a node's addresses.
     Life = 1,
     /// Cache coherence: requests to file owners, and invalidation of grants.
     Files = 2,
     /// Opens and locks.
     State = 3,
     Exports = 4,
-    /// Cache handoff from a draining node.
+    /// The RAM chunks of a draining node of release 0.3.0.
     Chunks = 5,
-    /// Admin requests that one node forwards to all others.
+    /// Admin requests that release 0.3.0 expects here.
     Operators = 6,
     /// Duplicate detection for non-idempotent calls.
     Duplicates = 7,
@@ -54,7 +54,7 @@ pub enum Topic {
     Inheritance = 18,
     /// Which chunks a node has.
     Holdings = 19,
-    /// Offers of stored chunks: second copies, and those of a node that leaves.
+    /// Offers of chunks: second copies, and those of a node that leaves.
     Transfers = 20,
 }
 

@@ -40,6 +40,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use bytes::Bytes;
 use forebay_meta::state::{FileKey, NodeId};
 use forebay_vfs::{FileAttributes, ObjectId, SourceError};
@@ -334,14 +335,14 @@ impl Coherence {
 
     /// Releases a write intent that may or may not exist at a peer. Left there, it would block others until it expires.
     async fn retract(self: Arc<Self>, intent: PeerIntent, export: String, object: ObjectId) {
-        let (deadline, mut backoff) = (Instant::now() + ACQUIRE_TIMEOUT, RETRACT_BACKOFF);
-        while Instant::now() < deadline && !self.stop.is_cancelled() {
+        let deadline = Instant::now() + ACQUIRE_TIMEOUT;
+        let delays = ExponentialBuilder::new().with_min_delay(RETRACT_BACKOFF).without_max_times().build();
+        for delay in delays.take_while(|_| Instant::now() < deadline && !self.stop.is_cancelled()) {
             let request = FileRequest::Release { hold: intent.id, object, after: None };
             if let Ok(Response::HoldReleased(Some(_))) = self.request(intent.owner, &export, request).await {
                 return;
             }
-            tokio::time::sleep(backoff).await;
-            backoff *= 2;
+            tokio::time::sleep(delay).await;
         }
     }
 }

@@ -6,6 +6,7 @@ use forebay_admin::{
     doctor::diagnose::bytes,
 };
 use forebay_server::server::inspection::{ClientReport, StateKind};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{node::Node, status::duration, table};
 
@@ -150,7 +151,7 @@ pub fn locks(arguments: &LocksArguments) -> anyhow::Result<()> {
     let mut url = format!("/v1/locks?all={}", arguments.all);
     if let Some(path) = &arguments.path {
         url += "&path=";
-        url.extend(path.bytes().map(|byte| format!("%{byte:02X}")));
+        url.extend(utf8_percent_encode(path, NON_ALPHANUMERIC));
     }
     let request = arguments.node.action_request(minreq::get, &url)?.with_timeout(TIMEOUT_SECONDS);
     let text = super::node::send(request, arguments.node.admin)?;

@@ -1,16 +1,17 @@
 //! Reads a list of paths of any length, an entry at a time.
 //!
 //! Paths between NULs are taken as they are. Lines are trimmed, and may be comments. The list is in the bytes of the
-//! names, or in UTF-16.
+//! names, or in UTF-16 with a byte order mark.
 
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
+use encoding_rs_io::DecodeReaderBytesBuilder;
 use forebay_cache::manage::progress::Failure;
 use forebay_telemetry::path_text::encode_path;
 
 /// Linux's PATH_MAX.
 const PATH_MAX: usize = 4096;
-/// The beginning of a list, which shows its encoding and its separator.
+/// The beginning of a list, which shows its separator.
 const HEAD_BYTES: u64 = 16 << 10;
 
 pub(super) struct PathList {
@@ -18,27 +19,16 @@ pub(super) struct PathList {
     separator: u8,
 }
 
-fn head_of(input: &mut impl Read) -> io::Result<Vec<u8>> {
-    let mut head = Vec::new();
-    input.take(HEAD_BYTES).read_to_end(&mut head).map(|_| head)
-}
-
 impl PathList {
-    pub(super) fn new(mut input: impl Read + 'static) -> io::Result<Self> {
-        let head = head_of(&mut input)?;
-        let order: Option<fn([u8; 2]) -> u16> = match head[..] {
-            [0xff, 0xfe, ..] | [1..=0xff, 0, 1..=0xff, 0, ..] => Some(u16::from_le_bytes),
-            [0xfe, 0xff, ..] | [0, 1..=0xff, 0, 1..=0xff, ..] => Some(u16::from_be_bytes),
-            _ => None,
-        };
-        let input = BufReader::new(Cursor::new(head).chain(input));
-        let mut input: Box<dyn Read> = match order {
-            Some(order) => Box::new(Utf16 { input, order, decoded: Cursor::default() }),
-            None => Box::new(input),
-        };
-        let head = head_of(&mut input)?;
+    pub(super) fn new(input: impl Read + 'static) -> io::Result<Self> {
+        let mut input = DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(input);
+        let mut head = Vec::new();
+        input.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
+        // Read as paths between NULs, such a list would name the root.
+        if let [1..=0xff, 0, 1..=0xff, 0, ..] | [0, 1..=0xff, 0, 1..=0xff, ..] = head[..] {
+            return Err(io::Error::other("the list is UTF-16 without a byte order mark: save it as UTF-8"));
+        }
         let separator = [0, b'\n', b'\r'].into_iter().find(|byte| head.contains(byte)).unwrap_or(b'\n');
-        let head = head.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&head).to_vec();
         Ok(Self { input: Box::new(BufReader::new(Cursor::new(head).chain(input))), separator })
     }
 
@@ -68,27 +58,6 @@ impl PathList {
     }
 }
 
-/// Converts to UTF-8.
-struct Utf16<R> {
-    input: R,
-    order: fn([u8; 2]) -> u16,
-    decoded: Cursor<Vec<u8>>,
-}
-
-impl<R: Read> Read for Utf16<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.decoded.fill_buf()?.is_empty() {
-            let mut bytes = head_of(&mut self.input)?;
-            if bytes.last_chunk().is_some_and(|unit| (0xd800..0xdc00).contains(&(self.order)(*unit))) {
-                self.input.by_ref().take(2).read_to_end(&mut bytes)?;
-            }
-            let units: Vec<u16> = bytes.as_chunks().0.iter().map(|unit| (self.order)(*unit)).collect();
-            self.decoded = Cursor::new(String::from_utf16_lossy(&units).into());
-        }
-        self.decoded.read(buffer)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -103,14 +72,20 @@ mod tests {
     #[test]
     fn lists_are_read_as_people_save_them() {
         let long = "/t/😀\r\n".repeat(9_000);
-        for (text, count) in [("\u{feff}# files\r\n /t/😀 \r\n\r\n/t/😀", 2), ("/t/😀\r/t/😀\r", 2), (&long, 9_000)]
-        {
-            let wide = |order: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(order).collect::<Vec<_>>();
-            for bytes in [text.into(), wide(u16::to_le_bytes), wide(u16::to_be_bytes)] {
+        for (text, count) in [("# files\r\n /t/😀 \r\n\r\n/t/😀", 2), ("/t/😀\r/t/😀\r", 2), (&long, 9_000)] {
+            let marked = format!("\u{feff}{text}");
+            let wide = |order: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(order).collect::<Vec<_>>();
+            for bytes in [text.into(), marked.clone().into(), wide(u16::to_le_bytes), wide(u16::to_be_bytes)] {
                 assert_eq!(entries(bytes), vec!["/t/😀"; count]);
             }
         }
         assert_eq!(entries(&b"/t/ a\n\0#b\0/t/caf\xe9\0"[..]), ["/t/ a\n", "#b", "/t/caf\0e9"]);
+    }
+
+    #[test]
+    fn utf16_without_a_byte_order_mark_is_refused() {
+        let error = PathList::new(&b"/\0t\0\n\0"[..]).err().unwrap();
+        assert!(error.to_string().contains("save it as UTF-8"), "{error}");
     }
 
     #[test]

@@ -1,22 +1,19 @@
 //! Prints rows in aligned columns.
 
+use comfy_table::{CellAlignment, Table, presets::NOTHING};
 use forebay_admin::query::NodeError;
 use forebay_telemetry::text::escape;
 
 /// Cells are escaped. A heading that starts with a space aligns its column to the right.
 pub(super) fn render(headings: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
-    let escaped = |row: Vec<String>| row.iter().map(|cell| escape(cell).into_owned()).collect();
-    let first = headings.iter().map(|heading| heading.trim().to_owned()).collect();
-    let rows: Vec<Vec<String>> = [first].into_iter().chain(rows.map(escaped)).collect();
-    let width = |column| rows.iter().filter_map(|row| row.get(column)).map(|cell: &String| cell.chars().count()).max();
-    let widths: Vec<usize> = (0..headings.len()).map(|column| width(column).unwrap_or(0)).collect();
-    let line = |row: &Vec<String>| {
-        let cells = row.iter().zip(headings).zip(&widths).map(|((cell, heading), width)| {
-            if heading.starts_with(' ') { format!("{cell:>width$}") } else { format!("{cell:<width$}") }
-        });
-        cells.collect::<Vec<_>>().join("  ").trim_end().to_owned() + "\n"
-    };
-    rows.iter().map(line).collect()
+    let mut table = Table::new();
+    table.load_preset(NOTHING).set_header(headings.iter().map(|heading| heading.trim()));
+    table.add_rows(rows.map(|row| row.iter().map(|cell| escape(cell).into_owned()).collect::<Vec<_>>()));
+    for (column, heading) in table.column_iter_mut().zip(headings) {
+        column.set_padding((0, 2));
+        column.set_cell_alignment(if heading.starts_with(' ') { CellAlignment::Right } else { CellAlignment::Left });
+    }
+    table.trim_fmt() + "\n"
 }
 
 /// Fails if a result lacks the part of some nodes.

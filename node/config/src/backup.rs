@@ -3,6 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use forebay_recovery::backup::RecoveryKey;
+use merge::Merge;
 use serde::Deserialize;
 
 use super::{ConfigError, ExportSettings, in_range, on_or_off};
@@ -24,7 +25,8 @@ pub struct BackupConfig {
 }
 
 /// Backup settings from the file or the command line.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, clap::Args)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Merge, clap::Args)]
+#[merge(strategy = merge::option::overwrite_none)]
 pub struct BackupFlags {
     /// File with the key that encrypts backups; without a key, no backups are written [default: FOREBAY_RECOVERY_KEY in
     /// the environment].
@@ -43,13 +45,13 @@ pub struct BackupFlags {
 
 impl BackupConfig {
     /// Merges the settings: flags override the file, which overrides the defaults.
-    pub(super) fn resolve(file: BackupFlags, flags: BackupFlags) -> Result<Self, ConfigError> {
-        let key_file = flags.recovery_key_file.or(file.recovery_key_file);
+    pub(super) fn resolve(flags: BackupFlags) -> Result<Self, ConfigError> {
+        let key_file = flags.recovery_key_file;
         let key = RecoveryKey::find(key_file.as_deref()).map_err(|error| ConfigError(error.to_string()))?;
-        let to_sources = on_or_off("backup", flags.backup.or(file.backup))?;
-        let seconds = flags.backup_seconds.or(file.backup_seconds).unwrap_or(DEFAULT_SECONDS);
+        let to_sources = on_or_off("backup", flags.backup)?;
+        let seconds = flags.backup_seconds.unwrap_or(DEFAULT_SECONDS);
         in_range("backup_seconds", seconds, 1, 86_400)?;
-        let to = flags.backup_to.or(file.backup_to);
+        let to = flags.backup_to;
         if to.is_some() && key.is_none() {
             return Err(ConfigError(format!(
                 "backup_to requires a recovery key, because backups are always encrypted: use --recovery-key-file \
@@ -80,7 +82,7 @@ mod tests {
 
     #[test]
     fn invalid_backup_options_yield_specific_errors() {
-        let resolve = |flags| BackupConfig::resolve(BackupFlags::default(), flags);
+        let resolve = |flags| BackupConfig::resolve(flags);
         let none = resolve(BackupFlags::default()).expect("the flags are valid");
         assert_eq!((none.key, none.to_sources, none.every.as_secs()), (None, true, 10));
         let error = |flags| resolve(flags).expect_err("the flags are invalid").0;

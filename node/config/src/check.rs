@@ -7,14 +7,15 @@ use toml::de::{DeTable, DeValue};
 
 use crate::{
     Options, Settings,
-    file::{self, EXPORT_KEYS, KEYS, line_of, unknown_keys},
-    is_device_path, spelling, text,
+    file::{self, EXPORT_KEYS, KEYS, unknown_keys},
+    is_device_path, spelling,
+    text::{self, line_of},
 };
 
 /// Every error of a file's keys and exports, in order, each with its line.
 pub fn file_errors(path: &Path) -> Vec<String> {
     let text = match text::read(path) {
-        Ok(text) => text::normalize_newlines(text),
+        Ok(text) => text,
         Err(error) => return vec![error],
     };
     let mut errors = match DeTable::parse(&text) {
@@ -30,7 +31,7 @@ pub fn file_errors(path: &Path) -> Vec<String> {
 }
 
 fn table_errors(text: &str, table: &DeTable<'_>) -> Vec<(usize, String)> {
-    let mut errors = unknown_keys(text, table, KEYS);
+    let mut errors = unknown_keys(text, table, &KEYS);
     for (key, value) in
         table.iter().filter(|(key, _)| key.get_ref() != "export" && KEYS.contains(&key.get_ref().as_ref()))
     {

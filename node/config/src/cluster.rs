@@ -10,6 +10,7 @@ use forebay_cluster::{
     join::TOKEN_MIN,
     options::{ClientAddress, ClusterConfig, Failover, Token},
 };
+use merge::Merge;
 use serde::{Deserialize, Deserializer};
 
 use super::{ConfigError, ExportSettings, SourceConfig, choice, in_range, text};
@@ -28,7 +29,8 @@ const GROUP: &str = "asg";
 const TOKEN_VARIABLE: &str = "FOREBAY_JOIN_TOKEN";
 
 /// Cluster settings from the file or the command line.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, clap::Args)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Merge, clap::Args)]
+#[merge(strategy = merge::option::overwrite_none)]
 pub struct ClusterFlags {
     /// Run as a node of this cluster [default: standalone].
     #[arg(long, value_name = "NAME", help_heading = "Cluster")]
@@ -37,6 +39,7 @@ pub struct ClusterFlags {
     /// machine's Auto Scaling group.
     #[arg(long, value_name = "HOST:PORT,…|asg", value_delimiter = ',', help_heading = "Cluster")]
     #[serde(default, deserialize_with = "one_or_many")]
+    #[merge(strategy = merge::vec::overwrite_empty)]
     pub join: Vec<String>,
     /// Bootstrap a new cluster once this many nodes have started.
     #[arg(long, value_name = "N", help_heading = "Cluster")]
@@ -92,35 +95,12 @@ pub struct ClusterFlags {
 }
 
 impl ClusterFlags {
-    fn merge_over(self, file: Self) -> Self {
-        Self {
-            cluster: self.cluster.or(file.cluster),
-            join: if self.join.is_empty() { file.join } else { self.join },
-            bootstrap_expect: self.bootstrap_expect.or(file.bootstrap_expect),
-            token_file: self.token_file.or(file.token_file),
-            control: self.control.or(file.control),
-            peer: self.peer.or(file.peer),
-            advertise: self.advertise.or(file.advertise),
-            client_address: self.client_address.or(file.client_address),
-            zone: self.zone.or(file.zone),
-            vote: self.vote.or(file.vote),
-            voters: self.voters.or(file.voters),
-            encrypt_chunks: self.encrypt_chunks.or(file.encrypt_chunks),
-            failover: self.failover.or(file.failover),
-            drain_seconds: self.drain_seconds.or(file.drain_seconds),
-            imds: self.imds.or(file.imds),
-            cloudwatch: self.cloudwatch.or(file.cloudwatch),
-        }
-    }
-}
-
-impl ClusterFlags {
-    /// Merges these flags over the file and the defaults. `None` for a standalone node.
-    pub(super) fn resolve(self, file: Self) -> Result<Option<ClusterConfig>, ConfigError> {
-        let mut merged = self.merge_over(file);
-        let Some(name) = merged.cluster.clone() else {
-            if merged != ClusterFlags::default() {
-                let hint = merged.imds.map_or("", |_| "; --imds is one, and AWS_EC2_METADATA_SERVICE_ENDPOINT sets it");
+    /// Applies the defaults. `None` for a standalone node.
+    pub(super) fn resolve(self) -> Result<Option<ClusterConfig>, ConfigError> {
+        let mut given = self;
+        let Some(name) = given.cluster.clone() else {
+            if given != ClusterFlags::default() {
+                let hint = given.imds.map_or("", |_| "; --imds is one, and AWS_EC2_METADATA_SERVICE_ENDPOINT sets it");
                 return Err(ConfigError(format!("cluster settings require --cluster NAME{hint}")));
             }
             return Ok(None);
@@ -131,50 +111,50 @@ impl ClusterFlags {
                 "cluster is {name:?}; it must be 1 to 64 letters, digits, dots, hyphens and underscores"
             )));
         }
-        if merged.bootstrap_expect == Some(0) || merged.bootstrap_expect.is_some_and(|expect| expect > 64) {
+        if given.bootstrap_expect == Some(0) || given.bootstrap_expect.is_some_and(|expect| expect > 64) {
             return Err(ConfigError("bootstrap_expect must be 1 to 64 nodes".into()));
         }
-        if merged.join.is_empty() && merged.bootstrap_expect != Some(1) {
+        if given.join.is_empty() && given.bootstrap_expect != Some(1) {
             return Err(ConfigError(
                 "a cluster node needs --join HOST:PORT[,…] with the control addresses of other nodes, --join asg in \
                  an Auto Scaling group, or --bootstrap-expect 1 to bootstrap a cluster by itself"
                     .into(),
             ));
         }
-        let group = group(&merged.join)?;
-        for seed in merged.join.iter_mut().filter(|seed| seed.parse::<std::net::Ipv6Addr>().is_ok()) {
+        let group = group(&given.join)?;
+        for seed in given.join.iter_mut().filter(|seed| seed.parse::<std::net::Ipv6Addr>().is_ok()) {
             *seed = format!("[{seed}]");
         }
-        for seed in merged.join.iter_mut().filter(|seed| !seed.contains(':') || seed.ends_with(']')) {
+        for seed in given.join.iter_mut().filter(|seed| !seed.contains(':') || seed.ends_with(']')) {
             *seed = format!("{seed}:{}", DEFAULT_CONTROL.rsplit(':').next().unwrap_or_default());
         }
-        if let Some(invalid) = merged.join.iter().find(|seed| group.is_none() && !is_address(seed)) {
+        if let Some(invalid) = given.join.iter().find(|seed| group.is_none() && !is_address(seed)) {
             return Err(ConfigError(format!(
                 "join contains {invalid:?}; expected HOST:PORT, such as 10.0.0.5:2051 or nodes.example:2051, or only \
                  asg[:PORT]"
             )));
         }
-        for (key, is_given) in [("join asg", group.is_some()), ("cloudwatch", merged.cloudwatch.is_some())] {
-            if is_given && merged.imds.is_none() {
+        for (key, is_given) in [("join asg", group.is_some()), ("cloudwatch", given.cloudwatch.is_some())] {
+            if is_given && given.imds.is_none() {
                 return Err(ConfigError(format!(
                     "{key} requires the instance metadata service: add --imds http://169.254.169.254"
                 )));
             }
         }
-        if let Some(invalid) = merged.cloudwatch.as_ref().filter(|namespace| !is_namespace(namespace)) {
+        if let Some(invalid) = given.cloudwatch.as_ref().filter(|namespace| !is_namespace(namespace)) {
             return Err(ConfigError(format!(
                 "cloudwatch is {invalid:?}; it must be 1 to 255 letters, digits and ._-/#: and must not begin with AWS/"
             )));
         }
-        let voters = merged.voters.unwrap_or(DEFAULT_VOTERS);
+        let voters = given.voters.unwrap_or(DEFAULT_VOTERS);
         if ![1, 3, 5, 7].contains(&voters) {
             return Err(ConfigError(format!("voters is {voters}; it must be 1, 3, 5 or 7")));
         }
         let failover =
-            choice("failover", merged.failover, &[("adopt", Failover::Adopt), ("reclaim", Failover::Reclaim)])?;
-        let drain = merged.drain_seconds.unwrap_or(DEFAULT_DRAIN_SECONDS);
+            choice("failover", given.failover, &[("adopt", Failover::Adopt), ("reclaim", Failover::Reclaim)])?;
+        let drain = given.drain_seconds.unwrap_or(DEFAULT_DRAIN_SECONDS);
         in_range("drain_seconds", drain, 10, 86_400)?;
-        if let Some(invalid) = merged.imds.as_ref().filter(|imds| !imds.starts_with("http://")) {
+        if let Some(invalid) = given.imds.as_ref().filter(|imds| !imds.starts_with("http://")) {
             return Err(ConfigError(format!(
                 "imds is {invalid:?}; it must be http://ADDRESS, such as http://169.254.169.254"
             )));
@@ -182,22 +162,22 @@ impl ClusterFlags {
         let fixed = |text: &str| text.parse::<SocketAddr>().expect("a default is a valid address");
         Ok(Some(ClusterConfig {
             name,
-            token: token(merged.token_file)?,
-            seeds: if group.is_some() { Vec::new() } else { merged.join },
+            token: token(given.token_file)?,
+            seeds: if group.is_some() { Vec::new() } else { given.join },
             group,
-            expect: merged.bootstrap_expect,
-            control: merged.control.unwrap_or_else(|| fixed(DEFAULT_CONTROL)),
-            peer: merged.peer.unwrap_or_else(|| fixed(DEFAULT_PEER)),
-            advertise: merged.advertise,
-            clients: merged.client_address.as_deref().map(client_address).transpose()?,
-            zone: merged.zone.unwrap_or_default(),
-            may_vote: merged.vote,
+            expect: given.bootstrap_expect,
+            control: given.control.unwrap_or_else(|| fixed(DEFAULT_CONTROL)),
+            peer: given.peer.unwrap_or_else(|| fixed(DEFAULT_PEER)),
+            advertise: given.advertise,
+            clients: given.client_address.as_deref().map(client_address).transpose()?,
+            zone: given.zone.unwrap_or_default(),
+            may_vote: given.vote,
             voters: voters as usize,
-            encrypt_chunks: merged.encrypt_chunks.unwrap_or(true),
+            encrypt_chunks: given.encrypt_chunks.unwrap_or(true),
             failover,
             drain: Duration::from_secs(drain.into()),
-            imds: merged.imds.map(|imds| imds.trim_end_matches('/').to_owned()),
-            cloudwatch: merged.cloudwatch,
+            imds: given.imds.map(|imds| imds.trim_end_matches('/').to_owned()),
+            cloudwatch: given.cloudwatch,
         }))
     }
 }
@@ -302,13 +282,13 @@ mod tests {
     }
 
     fn refused(flags: ClusterFlags) -> String {
-        flags.resolve(ClusterFlags::default()).expect_err("the flags are invalid").0
+        flags.resolve().expect_err("the flags are invalid").0
     }
 
     #[test]
     fn missing_or_invalid_cluster_options_yield_specific_errors() {
-        assert_eq!(ClusterFlags::default().resolve(ClusterFlags::default()), Ok(None));
-        let config = flags().resolve(ClusterFlags::default()).expect("the flags are valid").expect("a cluster");
+        assert_eq!(ClusterFlags::default().resolve(), Ok(None));
+        let config = flags().resolve().expect("the flags are valid").expect("a cluster");
         assert_eq!((config.voters, config.may_vote, config.token.0.len()), (3, None, 16));
         assert!(!format!("{config:?}").contains("0123"), "Debug output omits the token");
         assert!(refused(ClusterFlags { cluster: None, ..flags() }).contains("--cluster"));
@@ -322,7 +302,7 @@ mod tests {
             [("asg", Some(2051)), ("asg:2151", Some(2151)), ("asg.example:2051", None), ("n1", None)]
         {
             let given = ClusterFlags { join: vec![join.into()], imds: imds(), ..flags() };
-            let config = given.resolve(ClusterFlags::default()).expect("the flags are valid").expect("a cluster");
+            let config = given.resolve().expect("the flags are valid").expect("a cluster");
             assert_eq!((config.group, config.seeds.is_empty()), (expected, expected.is_some()), "{join}");
         }
         assert!(refused(ClusterFlags { join: vec!["asg".into()], ..flags() }).contains("--imds"));

@@ -10,7 +10,13 @@ use anyhow::{Context as _, Result, ensure};
 use forebay_cluster::{identity::provider, membership::Cluster};
 use forebay_server::encryption::{Encryption, Links, WrongNames};
 use metrics::gauge;
-use rustls::{ClientConfig, RootCertStore, ServerConfig, pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject as _}, server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier}, sign::CertifiedKey, version::TLS13};
+use rustls::{
+    ClientConfig, RootCertStore, ServerConfig,
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject as _},
+    server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier},
+    sign::CertifiedKey,
+    version::TLS13,
+};
 use webpki::{EndEntityCert, KeyUsage};
 
 use crate::{SourceTls, TlsConfig, text};
@@ -180,13 +186,13 @@ fn covers_name(certificate: &CertificateDer<'_>, name: &str) -> bool {
 }
 
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>> {
-    let text = text::normalize_newlines(text::read(path).map_err(anyhow::Error::msg)?);
+    let text = text::read(path).map_err(anyhow::Error::msg)?;
     PrivateKeyDer::from_pem_slice(text.as_bytes())
         .with_context(|| format!("{}: expected a private key in PEM", path.display()))
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
-    let text = text::normalize_newlines(text::read(path).map_err(anyhow::Error::msg)?);
+    let text = text::read(path).map_err(anyhow::Error::msg)?;
     let certificates = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>();
     let certificates = certificates.with_context(|| format!("{}: invalid PEM", path.display()))?;
     ensure!(

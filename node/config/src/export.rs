@@ -543,17 +543,10 @@ fn certificate_name(value: &str) -> Result<String, String> {
 /// `%2C` and the like, so that a path may hold a comma.
 fn percent_decode(text: &str) -> Result<PathBuf, String> {
     use std::os::unix::ffi::OsStringExt;
-    let (mut bytes, mut rest) = (Vec::new(), text.as_bytes());
-    while let [first, tail @ ..] = rest {
-        rest = tail;
-        if *first != b'%' {
-            bytes.push(*first);
-            continue;
-        }
-        let hex = tail.get(..2).and_then(|hex| std::str::from_utf8(hex).ok());
-        let byte = hex.and_then(|hex| u8::from_str_radix(hex, 16).ok()).filter(|byte| *byte != 0);
-        bytes.push(byte.ok_or("`%` must be followed by two hexadecimal digits, and not 00")?);
-        rest = &tail[2..];
+    let bytes: Vec<u8> = percent_encoding::percent_decode_str(text).collect();
+    // Each valid escape saves two bytes.
+    if bytes.contains(&0) || bytes.len() + 2 * text.matches('%').count() != text.len() {
+        return Err("`%` must be followed by two hexadecimal digits, and not 00".into());
     }
     Ok(std::ffi::OsString::from_vec(bytes).into())
 }

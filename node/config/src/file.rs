@@ -1,72 +1,25 @@
 //! Reads the configuration file. An unknown key is rejected, with its line and the closest known name.
 
-use std::{fmt::Write as _, path::Path};
+use std::{fmt::Write as _, path::Path, sync::LazyLock};
 
+use clap::Args as _;
 use serde::de::DeserializeOwned;
 
-use crate::{ConfigError, export, suggest, text};
+use crate::{
+    ConfigError, Options, export, suggest,
+    text::{self, line_of},
+};
 
-pub(crate) const KEYS: &[&str] = &[
-    "listen",
-    "admin",
-    "admin_token_file",
-    "data_dir",
-    "lease_seconds",
-    "grace_seconds",
-    "session_slots",
-    "nfs3",
-    "delegations",
-    "ram_cache",
-    "cache",
-    "cache_size",
-    "export",
-    "cluster",
-    "join",
-    "bootstrap_expect",
-    "token_file",
-    "control",
-    "peer",
-    "advertise",
-    "client_address",
-    "zone",
-    "vote",
-    "voters",
-    "encrypt_chunks",
-    "failover",
-    "drain_seconds",
-    "imds",
-    "cloudwatch",
-    "recovery_key_file",
-    "backup",
-    "backup_to",
-    "backup_seconds",
-    "otlp",
-    "trace_ratio",
-    "tls",
-    "tls_certificate",
-    "tls_key",
-    "tls_clients",
-    "tls_sources",
-    "keytab",
-    "port_mapper",
-    "id_domain",
-    "tls_source_certificate",
-    "tls_source_key",
-    "rebalance",
-    "monitor",
-    "admin_reads",
-    "mount_names",
-    "balancer",
-    "persistent_disks",
-    "client_operations_limit",
-    "client_bytes_limit",
-    "floating_addresses",
-    "trusted_proxies",
-];
+/// The keys of the file: the flags, but for those that apply before it is read, and `session_slots`.
+pub(crate) static KEYS: LazyLock<Vec<&str>> = LazyLock::new(|| {
+    static FLAGS: LazyLock<clap::Command> = LazyLock::new(|| Options::augment_args(clap::Command::new("serve")));
+    let flags = FLAGS.get_arguments().map(|flag| flag.get_id().as_str());
+    flags.filter(|flag| !["config", "log_format"].contains(flag)).chain(["session_slots"]).collect()
+});
 pub(crate) const EXPORT_KEYS: &[&str] = &["name", "source", "options"];
 
 pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Result<T, ConfigError> {
-    let text = text::normalize_newlines(text::read(path).map_err(ConfigError)?);
+    let text = text::read(path).map_err(ConfigError)?;
     parse(&text).map_err(|error| ConfigError(format!("{}: {error}", path.display())))
 }
 
@@ -76,7 +29,7 @@ pub(crate) fn parse<T: DeserializeOwned>(text: &str) -> Result<T, ConfigError> {
         let reason = text::lookalike(text, line);
         ConfigError(reason.unwrap_or_else(|| error.to_string().trim_end().to_owned()))
     })?;
-    check_keys(text, table.get_ref(), KEYS)?;
+    check_keys(text, table.get_ref(), &KEYS)?;
     let exports = table.get_ref().iter().filter(|(key, _)| key.get_ref() == "export");
     for (_, value) in exports {
         for export in value.get_ref().as_array().into_iter().flatten() {
@@ -86,10 +39,6 @@ pub(crate) fn parse<T: DeserializeOwned>(text: &str) -> Result<T, ConfigError> {
         }
     }
     toml::from_str(text).map_err(|error| ConfigError(error.to_string().trim_end().to_owned()))
-}
-
-pub(crate) fn line_of(text: &str, at: usize) -> usize {
-    1 + text.get(..at).map_or(0, |before| before.matches('\n').count())
 }
 
 fn check_keys(text: &str, table: &toml::de::DeTable<'_>, known: &[&str]) -> Result<(), ConfigError> {

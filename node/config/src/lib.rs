@@ -65,7 +65,7 @@ impl Options {
     /// `serve`, `config check` and a reload all accept what this accepts.
     pub fn build(&self) -> Result<Settings, Refused> {
         let file = self.config.as_deref().map(file::read).transpose();
-        let settings = file.and_then(|file| Settings::resolve(self.clone(), file.unwrap_or_default()));
+        let settings = file.and_then(|file| Settings::resolve(self.clone().over(file.unwrap_or_default())));
         let settings = settings.map_err(|error| Refused { errors: vec![error.0], settings: None })?;
         let errors = machine::errors(&settings);
         if errors.is_empty() { Ok(settings) } else { Err(Refused { errors, settings: Some(settings.into()) }) }

@@ -1,28 +1,26 @@
-//! Reads the machine's memory limit from `/proc` and the cgroup.
+//! Reads the memory limit of this process.
 
 use std::path::Path;
 
+use procfs::{ProcessCGroup, process::Process};
+
+/// The lower of the process's cgroup limit and the machine's memory, in bytes.
 pub fn own_memory_limit() -> u64 {
-    memory_limit(Path::new("/proc/self"), Path::new("/sys/fs/cgroup"))
+    let machine = rustix::system::sysinfo();
+    let groups = Process::myself().and_then(|process| process.cgroups()).map(|groups| groups.0).unwrap_or_default();
+    let limit = cgroup_limit(&groups, Path::new("/sys/fs/cgroup"));
+    limit.unwrap_or(u64::MAX).min(machine.totalram * u64::from(machine.mem_unit))
 }
 
-/// The lower of the cgroup limit and the machine's memory, in bytes; `u64::MAX` if neither is known.
-pub fn memory_limit(process: &Path, cgroup: &Path) -> u64 {
-    let read = |path: &Path| std::fs::read_to_string(path).unwrap_or_default();
-    let machine = kilobytes(&read(Path::new("/proc/meminfo")), "MemTotal:");
-    let groups = read(&process.join("cgroup"));
-    let own = |prefix| groups.lines().find_map(|line| Some(line.split_once(prefix)?.1)).unwrap_or_default();
+fn cgroup_limit(groups: &[ProcessCGroup], root: &Path) -> Option<u64> {
+    let own = |is_it: fn(&&ProcessCGroup) -> bool| {
+        groups.iter().find(is_it).map_or("", |it| it.pathname.trim_start_matches('/'))
+    };
     // Under cgroup v1, a container has its own group at the top of the hierarchy, whatever its path.
-    let v1 = [own(":memory:/"), ""].map(|group| cgroup.join("memory").join(group).join("memory.limit_in_bytes"));
-    let files = v1.into_iter().chain([cgroup.join(own("0::/")).join("memory.max")]);
-    let limit = files.filter_map(|file| read(&file).trim().parse::<u64>().ok()).min();
-    limit.unwrap_or(u64::MAX).min(if machine == 0 { u64::MAX } else { machine })
-}
-
-/// A value in kB out of `/proc`, in bytes; 0 if it is not there.
-pub fn kilobytes(text: &str, name: &str) -> u64 {
-    let value = text.lines().find_map(|line| line.strip_prefix(name));
-    value.and_then(|value| value.split_whitespace().next()?.parse::<u64>().ok()).unwrap_or(0).saturating_mul(1024)
+    let v1 = [own(|group| group.controllers.iter().any(|name| name == "memory")), ""];
+    let v1 = v1.map(|group| root.join("memory").join(group).join("memory.limit_in_bytes"));
+    let files = v1.into_iter().chain([root.join(own(|group| group.hierarchy == 0)).join("memory.max")]);
+    files.filter_map(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok()).min()
 }
 
 #[cfg(test)]
@@ -40,8 +38,8 @@ mod tests {
             let file = root.path().join(file);
             std::fs::create_dir_all(file.parent().unwrap()).unwrap();
             std::fs::write(file, "4096\n").unwrap();
-            std::fs::write(root.path().join("cgroup"), groups).unwrap();
-            assert_eq!(memory_limit(root.path(), root.path()), 4096, "{groups}");
+            let parsed: procfs::ProcessCGroups = procfs::FromRead::from_read(groups.as_bytes()).unwrap();
+            assert_eq!(cgroup_limit(&parsed.0, root.path()), Some(4096), "{groups}");
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, num::NonZeroU64, path::PathBuf};
 
 use forebay_telemetry::trace::log::LogFormat;
+use merge::Merge;
 use serde::Deserialize;
 
 use crate::{
@@ -11,7 +12,8 @@ use crate::{
 };
 
 /// The flags of `forebay serve`, which are also the keys of its file.
-#[derive(Clone, Debug, Default, Deserialize, clap::Args)]
+#[derive(Clone, Debug, Default, Deserialize, Merge, clap::Args)]
+#[merge(strategy = merge::option::overwrite_none)]
 pub struct Options {
     /// Serve NFS on this address.
     #[arg(long, value_name = "ADDR:PORT", help = format!("Serve NFS on this address [default: {DEFAULT_LISTEN}]"))]
@@ -20,6 +22,7 @@ pub struct Options {
     /// Serve a source under a name; repeatable.
     #[arg(long, value_name = "/NAME=URL[,OPTION…]")]
     #[serde(skip)]
+    #[merge(strategy = merge::vec::overwrite_empty)]
     pub export: Vec<String>,
     /// Directory for persistent state.
     #[arg(long, value_name = "DIR", help = format!("Directory for persistent state [default: {DEFAULT_DATA_DIR}]"))]
@@ -55,6 +58,7 @@ pub struct Options {
     pub delegations: Option<String>,
     #[command(flatten)]
     #[serde(flatten)]
+    #[merge(strategy = Merge::merge)]
     pub tls: TlsFlags,
     /// Keytab with the key of nfs/NAME; enables Kerberos (sec=krb5, krb5i, krb5p).
     #[arg(long, value_name = "FILE")]
@@ -67,6 +71,7 @@ pub struct Options {
     /// only].
     #[arg(long, value_name = "DIR|DEVICE")]
     #[serde(default, deserialize_with = "lenient::list")]
+    #[merge(strategy = merge::vec::overwrite_empty)]
     pub cache: Vec<PathBuf>,
     /// Size of each NVMe store [default: its existing size, else 90 % of the free space or the whole device].
     #[arg(long, value_name = "SIZE")]
@@ -83,6 +88,7 @@ pub struct Options {
     /// [default: none].
     #[arg(long, value_name = "NAME,…", env = "FOREBAY_MOUNT_NAMES")]
     #[serde(default, deserialize_with = "lenient::list")]
+    #[merge(strategy = merge::vec::overwrite_empty)]
     pub mount_names: Vec<String>,
     /// With none, clients mount the nodes' own addresses, and NFSv3 locks through two of them exclude each other
     /// [default: any].
@@ -120,30 +126,45 @@ pub struct Options {
     /// Addresses that the nodes share and take over from each other, such as 10.0.0.16-10.0.0.27 [default: none].
     #[arg(long, value_name = "ADDR[-ADDR],…", help_heading = "Cluster")]
     #[serde(default, deserialize_with = "lenient::list")]
+    #[merge(strategy = merge::vec::overwrite_empty)]
     pub floating_addresses: Vec<String>,
     /// Addresses or networks of proxies, whose connections must begin with PROXY protocol v2 [default: none].
     #[arg(long, value_name = "NETWORK,…")]
     #[serde(default, deserialize_with = "lenient::list")]
+    #[merge(strategy = merge::vec::overwrite_empty)]
     pub trusted_proxies: Vec<String>,
     #[command(flatten)]
     #[serde(flatten)]
+    #[merge(strategy = Merge::merge)]
     pub cluster: ClusterFlags,
     #[command(flatten)]
     #[serde(flatten)]
+    #[merge(strategy = Merge::merge)]
     pub backup: BackupFlags,
     /// Log format.
     #[arg(long, value_enum, env = "FOREBAY_LOG_FORMAT", default_value_t, help_heading = "Logs and traces")]
     #[serde(skip)]
+    #[merge(skip)]
     pub log_format: LogFormat,
     #[command(flatten)]
     #[serde(flatten)]
+    #[merge(strategy = Merge::merge)]
     pub trace: TraceFlags,
     #[arg(skip)]
     pub session_slots: Option<u32>,
     /// The `[[export]]` tables.
     #[arg(skip)]
     #[serde(default, rename = "export")]
+    #[merge(strategy = merge::vec::overwrite_empty)]
     pub export_tables: Vec<FileExport>,
+}
+
+impl Options {
+    /// These flags, and from the file what they leave unset.
+    pub(crate) fn over(mut self, file: Self) -> Self {
+        self.merge(file);
+        self
+    }
 }
 
 /// An `[[export]]` table.

@@ -105,74 +105,61 @@ pub enum Rebalance {
 }
 
 impl Settings {
-    /// Flags override the file, which overrides the defaults. This reads the memory limit and the files of secrets, and
+    /// Applies the defaults. This reads the memory limit and the files of secrets, and
     /// opens nothing else.
-    pub fn resolve(flags: Options, file: Options) -> Result<Self, ConfigError> {
+    pub fn resolve(given: Options) -> Result<Self, ConfigError> {
         let fixed = |text: &str| text.parse::<SocketAddr>().expect("a default is a valid address");
-        let lease = flags.lease_seconds.or(file.lease_seconds).unwrap_or(DEFAULT_LEASE_SECONDS);
-        let grace = flags.grace_seconds.or(file.grace_seconds).unwrap_or(lease);
-        let slots = file.session_slots.unwrap_or(DEFAULT_SLOTS);
+        let lease = given.lease_seconds.unwrap_or(DEFAULT_LEASE_SECONDS);
+        let grace = given.grace_seconds.unwrap_or(lease);
+        let slots = given.session_slots.unwrap_or(DEFAULT_SLOTS);
         in_range("lease_seconds", lease, 5, 3600)?;
         in_range("grace_seconds", grace, 1, 3600)?;
         in_range("session_slots", slots, 1, 1024)?;
-        let exports = exports(&file.export_tables, &flags.export)?;
-        let list = |flags: Vec<String>, file: Vec<String>| if flags.is_empty() { file } else { flags }.join(",");
+        let exports = exports(&given.export_tables, &given.export)?;
         let named = |key: &'static str| move |error| ConfigError(format!("{key}: {error}"));
-        let delegations = flags.delegations.or(file.delegations).map(|limit| limit.parse()).transpose();
+        let delegations = given.delegations.map(|limit| limit.parse()).transpose();
         let settings = Self {
-            listen: flags.listen.or(file.listen).unwrap_or_else(|| fixed(DEFAULT_LISTEN)),
-            admin: flags.admin.or(file.admin).unwrap_or_else(|| fixed(DEFAULT_ADMIN)),
+            listen: given.listen.unwrap_or_else(|| fixed(DEFAULT_LISTEN)),
+            admin: given.admin.unwrap_or_else(|| fixed(DEFAULT_ADMIN)),
             admin_reads: choice(
                 "admin_reads",
-                flags.admin_reads.or(file.admin_reads),
+                given.admin_reads,
                 &[("auto", AdminReads::Auto), ("open", AdminReads::Open), ("token", AdminReads::Token)],
             )?,
-            monitor: flags.monitor.or(file.monitor),
-            data_dir: flags.data_dir.or(file.data_dir).unwrap_or_else(|| DEFAULT_DATA_DIR.into()),
+            monitor: given.monitor,
+            data_dir: given.data_dir.unwrap_or_else(|| DEFAULT_DATA_DIR.into()),
             lease: Duration::from_secs(lease.into()),
             grace: Duration::from_secs(grace.into()),
             slots,
-            nfs3: on_or_off("nfs3", flags.nfs3.or(file.nfs3))?,
-            is_port_mapper_off: choice(
-                "port_mapper",
-                flags.port_mapper.or(file.port_mapper),
-                &[("auto", false), ("off", true)],
-            )?,
+            nfs3: on_or_off("nfs3", given.nfs3)?,
+            is_port_mapper_off: choice("port_mapper", given.port_mapper, &[("auto", false), ("off", true)])?,
             delegations: delegations.map_err(ConfigError)?.unwrap_or(Delegations::Read),
-            mount_names: mount_names(&list(flags.mount_names, file.mount_names))?,
-            has_no_balancer: choice("balancer", flags.balancer.or(file.balancer), &[("any", false), ("none", true)])?,
-            client_limits: client_limits(
-                flags.client_operations_limit.or(file.client_operations_limit),
-                flags.client_bytes_limit.or(file.client_bytes_limit),
-            )?,
-            id_domain: flags.id_domain.or(file.id_domain).map(id_domain).transpose()?,
-            cache: cache(
-                flags.ram_cache.or(file.ram_cache),
-                if flags.cache.is_empty() { file.cache } else { flags.cache },
-                flags.cache_size.or(file.cache_size),
-            )?,
-            has_persistent_disks: flags.persistent_disks.or(file.persistent_disks),
+            mount_names: mount_names(&given.mount_names.join(","))?,
+            has_no_balancer: choice("balancer", given.balancer, &[("any", false), ("none", true)])?,
+            client_limits: client_limits(given.client_operations_limit, given.client_bytes_limit)?,
+            id_domain: given.id_domain.map(id_domain).transpose()?,
+            cache: cache(given.ram_cache, given.cache, given.cache_size)?,
+            has_persistent_disks: given.persistent_disks,
             rebalance: choice(
                 "rebalance",
-                flags.rebalance.or(file.rebalance),
+                given.rebalance,
                 &[("auto", Rebalance::Auto), ("on", Rebalance::On), ("off", Rebalance::Off)],
             )?,
-            floating_addresses: addresses::pool(&list(flags.floating_addresses, file.floating_addresses))
+            floating_addresses: addresses::pool(&given.floating_addresses.join(","))
                 .map_err(named("floating_addresses"))?,
-            trusted_proxies: addresses::networks(&list(flags.trusted_proxies, file.trusted_proxies))
-                .map_err(named("trusted_proxies"))?,
-            trace: flags.trace.resolve(file.trace)?,
+            trusted_proxies: addresses::networks(&given.trusted_proxies.join(",")).map_err(named("trusted_proxies"))?,
+            trace: given.trace.resolve()?,
             source_tls: SourceTls::new(
-                flags.tls.tls_sources.clone().or_else(|| file.tls.tls_sources.clone()),
-                flags.tls_source_certificate.or(file.tls_source_certificate),
-                flags.tls_source_key.or(file.tls_source_key),
+                given.tls.tls_sources.clone(),
+                given.tls_source_certificate,
+                given.tls_source_key,
             )?,
-            tls: flags.tls.resolve(file.tls, &exports)?,
-            keytab: flags.keytab.or(file.keytab),
+            tls: given.tls.resolve(&exports)?,
+            keytab: given.keytab,
             // These read secrets, whose absence must not hide other errors.
-            cluster: flags.cluster.resolve(file.cluster)?,
-            admin_token: admin_token(flags.admin_token_file.or(file.admin_token_file).as_deref())?,
-            backup: BackupConfig::resolve(file.backup, flags.backup)?,
+            cluster: given.cluster.resolve()?,
+            admin_token: admin_token(given.admin_token_file.as_deref())?,
+            backup: BackupConfig::resolve(given.backup)?,
             exports,
         };
         settings.check_combination().map_err(ConfigError).map(|()| settings)
@@ -276,7 +263,7 @@ mod tests {
     fn invalid_settings_are_refused_by_name() {
         let resolve = |text: &str| {
             let flags = Options { export: vec!["/d=file:///d".into()], ..Options::default() };
-            Settings::resolve(flags, toml::from_str(text).expect("valid TOML"))
+            Settings::resolve(flags.over(toml::from_str(text).expect("valid TOML")))
         };
         assert_eq!(resolve("").map(|it| (it.rebalance, it.admin_reads)), Ok((Rebalance::Auto, AdminReads::Auto)));
         assert_eq!(resolve("rebalance = 'on'").map(|it| it.rebalance), Ok(Rebalance::On));

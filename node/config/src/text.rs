@@ -1,4 +1,4 @@
-//! Reads small text files in the encodings and line endings that common editors produce.
+//! Reads small text files in UTF-8, or in the encoding that a byte order mark names.
 //!
 //! Only unambiguous input is accepted. Otherwise the error names the line and the remedy.
 
@@ -20,34 +20,20 @@ pub fn read(path: &Path) -> Result<String, String> {
     if bytes.len() as u64 > FILE_MIB_MAX << 20 {
         return Err(named(format!("is larger than the limit of {FILE_MIB_MAX} MiB")));
     }
-    decode(bytes).map_err(named)
+    decode(&bytes).map_err(named)
 }
 
-fn decode(bytes: Vec<u8>) -> Result<String, String> {
-    // PowerShell writes UTF-16. Text in other encodings has no zero bytes.
-    let wide = |order: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.chunks(2).map(|two| order([two[0], two.get(1).copied().unwrap_or(0)])).collect();
-        String::from_utf16(&units).map_err(|_| "is not valid UTF-16: save it as UTF-8".to_owned())
-    };
-    let text = match bytes[..] {
-        [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => wide(u16::from_le_bytes)?,
-        [0xfe, 0xff, ..] | [0, 1..=0xff, ..] => wide(u16::from_be_bytes)?,
-        _ => String::from_utf8(bytes).map_err(|error| {
-            let valid = error.utf8_error().valid_up_to();
-            let line = 1 + error.as_bytes()[..valid].iter().filter(|byte| **byte == b'\n').count();
-            let byte = error.as_bytes()[valid];
-            format!(
-                "line {line} has the byte {byte:#04x}, which is not UTF-8: save the file as UTF-8 (from Windows-1252 \
-                 or Latin-1: iconv -f WINDOWS-1252 -t UTF-8)"
-            )
-        })?,
-    };
-    Ok(text.strip_prefix(BYTE_ORDER_MARK).map(ToOwned::to_owned).unwrap_or(text))
+fn decode(bytes: &[u8]) -> Result<String, String> {
+    let (text, encoding, is_malformed) = encoding_rs::UTF_8.decode(bytes);
+    // UTF-16 without a byte order mark is valid UTF-8 with NULs.
+    match text.find(|letter| letter == '\0' || is_malformed && letter == char::REPLACEMENT_CHARACTER) {
+        Some(at) => Err(format!("line {} is not {} text: save the file as UTF-8", line_of(&text, at), encoding.name())),
+        None => Ok(text.into_owned()),
+    }
 }
 
-/// Converts classic Mac line endings (CR alone) to LF.
-pub fn normalize_newlines(text: String) -> String {
-    if text.contains('\n') { text } else { text.replace('\r', "\n") }
+pub(crate) fn line_of(text: &str, at: usize) -> usize {
+    1 + text.get(..at).map_or(0, |before| before.matches('\n').count())
 }
 
 /// Describes a misleading character or a Markdown fence on a line (counted from 1), as pasted from a web page.
@@ -77,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn utf8_and_utf16_are_decoded_with_or_without_bom() {
+    fn utf8_and_utf16_are_decoded_by_their_byte_order_mark() {
         let text = "name = \"größe\"\n";
         let wide = |order: fn(u16) -> [u8; 2], mark: &str| -> Vec<u8> {
             format!("{mark}{text}").encode_utf16().flat_map(order).collect()
@@ -87,22 +73,21 @@ mod tests {
             [b"\xef\xbb\xbf", text.as_bytes()].concat(),
             wide(u16::to_le_bytes, "\u{feff}"),
             wide(u16::to_be_bytes, "\u{feff}"),
-            wide(u16::to_le_bytes, ""),
-            wide(u16::to_be_bytes, ""),
         ];
         for encoded in encodings {
-            assert_eq!(decode(encoded.clone()).as_deref(), Ok(text), "{encoded:?}");
+            assert_eq!(decode(&encoded).as_deref(), Ok(text), "{encoded:?}");
         }
         for short in [&b""[..], b"a", b"\n"] {
-            assert_eq!(decode(short.to_vec()).unwrap().as_bytes(), short);
+            assert_eq!(decode(short).unwrap().as_bytes(), short);
         }
     }
 
     #[test]
     fn invalid_encoding_is_reported_with_its_line() {
-        let message = decode(b"# one\nname = \"gr\xf6\xdfe\"\n".to_vec()).unwrap_err();
-        assert!(message.contains("line 2") && message.contains("0xf6") && message.contains("iconv"), "{message}");
-        assert!(decode(b"\xff\xfe\x00\xd8".to_vec()).unwrap_err().contains("UTF-16"));
+        let message = decode(b"# one\nname = \"gr\xf6\xdfe\"\n").unwrap_err();
+        assert_eq!(message, "line 2 is not UTF-8 text: save the file as UTF-8");
+        assert_eq!(decode(b"a\0b\0").unwrap_err(), "line 1 is not UTF-8 text: save the file as UTF-8");
+        assert!(decode(b"\xff\xfe\x00\xd8").unwrap_err().contains("UTF-16"));
         assert!(read(Path::new("/dev/zero")).unwrap_err().contains("/dev/zero: is larger"));
     }
 

@@ -2,12 +2,14 @@
 
 use std::path::PathBuf;
 
+use merge::Merge;
 use serde::Deserialize;
 
 use super::{ConfigError, ExportSettings};
 
 /// TLS settings from the file or the command line.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, clap::Args)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Merge, clap::Args)]
+#[merge(strategy = merge::option::overwrite_none)]
 pub struct TlsFlags {
     /// Whether clients may or must use TLS [default: offered with a certificate, else off].
     #[arg(long, value_name = "off|offered|required")]
@@ -64,11 +66,11 @@ impl SourceTls {
 
 impl TlsFlags {
     /// Merges these flags over the file and the defaults. `None` if TLS is off.
-    pub(super) fn resolve(self, file: Self, exports: &[ExportSettings]) -> Result<Option<TlsConfig>, ConfigError> {
+    pub(super) fn resolve(self, exports: &[ExportSettings]) -> Result<Option<TlsConfig>, ConfigError> {
         let invalid = |what: &str| Err(ConfigError(what.to_owned()));
-        let certificate = self.tls_certificate.or(file.tls_certificate);
-        let (key, clients) = (self.tls_key.or(file.tls_key), self.tls_clients.or(file.tls_clients));
-        let is_required = match self.tls.or(file.tls).as_deref() {
+        let certificate = self.tls_certificate;
+        let (key, clients) = (self.tls_key, self.tls_clients);
+        let is_required = match self.tls.as_deref() {
             None if certificate.is_none() && key.is_none() && clients.is_none() => None,
             None | Some("offered") => Some(false),
             Some("required") => Some(true),
@@ -114,7 +116,7 @@ mod tests {
                 tls_sources: None,
             };
             let exports = [format!("/data=file:///x{export}").parse().expect("an export")];
-            flags.resolve(TlsFlags::default(), &exports).map(|tls| tls.map(|tls| tls.is_required))
+            flags.resolve(&exports).map(|tls| tls.map(|tls| tls.is_required))
         };
         for (tls, files, is_required) in [
             (None, [false; 3], None),

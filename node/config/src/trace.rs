@@ -1,6 +1,7 @@
 //! Trace configuration: the collector and the sampling ratio.
 
 use forebay_telemetry::trace::export::TraceConfig;
+use merge::Merge;
 use serde::Deserialize;
 
 use super::ConfigError;
@@ -9,7 +10,8 @@ use super::ConfigError;
 const DEFAULT_RATIO: f64 = 0.001;
 
 /// Trace settings from the file or the command line.
-#[derive(Clone, Debug, Default, PartialEq, Deserialize, clap::Args)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Merge, clap::Args)]
+#[merge(strategy = merge::option::overwrite_none)]
 pub struct TraceFlags {
     /// Send traces to this OpenTelemetry collector over gRPC, such as http://127.0.0.1:4317 [default: no tracing].
     #[arg(long, value_name = "URL", help_heading = "Logs and traces")]
@@ -21,9 +23,9 @@ pub struct TraceFlags {
 
 impl TraceFlags {
     /// Merges these flags over the file and the defaults. `None` if tracing is off.
-    pub(super) fn resolve(self, file: Self) -> Result<Option<TraceConfig>, ConfigError> {
-        let ratio = self.trace_ratio.or(file.trace_ratio);
-        let Some(to) = self.otlp.or(file.otlp) else {
+    pub(super) fn resolve(self) -> Result<Option<TraceConfig>, ConfigError> {
+        let ratio = self.trace_ratio;
+        let Some(to) = self.otlp else {
             let reason = "trace_ratio requires a collector, such as --otlp http://127.0.0.1:4317";
             return if ratio.is_some() { Err(ConfigError(reason.into())) } else { Ok(None) };
         };
@@ -49,9 +51,8 @@ mod tests {
 
     #[test]
     fn traces_are_off_until_there_is_a_collector() {
-        let resolve = |otlp: Option<&str>, trace_ratio| {
-            TraceFlags { otlp: otlp.map(Into::into), trace_ratio }.resolve(TraceFlags::default())
-        };
+        let resolve =
+            |otlp: Option<&str>, trace_ratio| TraceFlags { otlp: otlp.map(Into::into), trace_ratio }.resolve();
         assert_eq!(resolve(None, None), Ok(None));
         let some = resolve(Some("http://c:4317"), None).expect("the flags are valid");
         assert_eq!(some, Some(TraceConfig { to: "http://c:4317".into(), ratio: DEFAULT_RATIO }));

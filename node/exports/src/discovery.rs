@@ -15,7 +15,10 @@ use forebay_meta::{
     state::{EXPORT_ROWS_MAX, ExportRecord},
 };
 use forebay_telemetry::panics::permanent;
-use forebay_vfs::{SourceError, remote::RequestContext};
+use forebay_vfs::{
+    SourceError,
+    remote::{RequestContext, SourceCalls as _},
+};
 use futures_util::{StreamExt, stream};
 use tokio::task::JoinSet;
 

@@ -11,7 +11,7 @@ use forebay_server::files::{Export, namespace::ReferralFollower};
 use forebay_vfs::{
     SourceError,
     referral::Referral,
-    remote::{LookupOptions, LookupTarget, RemoteSource, RequestContext},
+    remote::{LookupOptions, LookupTarget, RemoteSource, RequestContext, SourceCalls as _},
 };
 
 use super::{APPLY_TIMEOUT, Exports, POLL_INTERVAL, scan, table};

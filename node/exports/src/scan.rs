@@ -3,7 +3,7 @@ use std::collections::BTreeSet;
 
 use forebay_vfs::{
     FileKind, ObjectId, SourceError,
-    remote::{LookupOptions, LookupTarget, PageEntry, RemoteSource, RequestContext},
+    remote::{LookupOptions, LookupTarget, PageEntry, RemoteSource, RequestContext, SourceCalls as _},
 };
 use futures_util::{StreamExt, stream};
 

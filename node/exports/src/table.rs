@@ -101,6 +101,7 @@ pub fn effective(rows: &Rows, key: &str) -> Option<ExportRecord> {
 pub(crate) fn url(scheme: &str, Server { host, port, path }: &Server) -> String {
     let mut url = if host.contains(':') { format!("{scheme}://[{host}]") } else { format!("{scheme}://{host}") };
     url.extend(port.map(|port| format!(":{port}")));
+    // The URL is part of the cache keys and filehandles. `percent-encoding` would change it for a path that is not ASCII.
     for character in path.chars() {
         match character {
             '%' | ',' | ' ' | '\0'..='\x1f' | '\x7f' => url += &format!("%{:02X}", u32::from(character)),

@@ -7,7 +7,7 @@ use anyhow::{Context as _, bail, ensure};
 use forebay_cluster::join::{Search, Sighting};
 use forebay_meta::state::{NodeId, RecoveryRecord};
 
-use super::{Recovery, Request, Restart, places::Claims, survey::places_of, upkeep::commit};
+use super::{CONFIRMATION_DELAY, Recovery, Request, Restart, places::Claims, survey::places_of, upkeep::commit};
 use crate::backup::{data_dir, facts::Facts, generations::Basis};
 
 /// Longer than a round of a joining node.
@@ -17,6 +17,9 @@ const REPLY_TIME: Duration = Duration::from_millis(300);
 
 impl Recovery {
     pub(super) async fn answer(&self, Request { is_confirmed, reply }: Request) -> Option<Restart> {
+        if let Some(search) = self.search().filter(|search| search.me().has_quorum) {
+            confirm_or_outwait_quorum(search).await;
+        }
         // The operator has given up waiting, so the attestation may be out of date.
         if reply.is_closed() {
             return None;
@@ -119,6 +122,14 @@ impl Recovery {
         let record = RecoveryRecord { claims, ..search.metadata.read(|state| state.exports.recovery.clone()) };
         ensure!(commit(search, record).await, "the cluster has changed meanwhile; repeat the command");
         Ok(message)
+    }
+}
+
+/// Members report a quorum for some seconds after its loss. Waits until a quorum answers, or until those reports have ended.
+async fn confirm_or_outwait_quorum(search: &Search) {
+    let deadline = tokio::time::Instant::now() + CONFIRMATION_DELAY;
+    if !matches!(tokio::time::timeout_at(deadline, search.metadata.catch_up()).await, Ok(Ok(()))) {
+        tokio::time::sleep_until(deadline).await;
     }
 }
 

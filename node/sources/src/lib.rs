@@ -11,7 +11,6 @@ pub mod local;
 pub mod metered;
 pub mod nfs3;
 pub mod nfs4;
-mod read_only_call;
 mod resolve;
 mod rpc;
 mod simulated_flow;

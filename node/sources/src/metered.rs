@@ -12,27 +12,18 @@ use std::{
 };
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use forebay_telemetry::metrics::Count;
 use forebay_vfs::{
-    FileAttributes, NewObject, ObjectId, SeekWhat, SetAttributes, SourceError, SpaceAttributes, XattrSet,
-    acl::{Acl, AclModel},
+    Credentials, ObjectId, SourceError,
+    acl::AclModel,
     referral::Referral,
-    remote::{
-        Committed, CreateResult, DataRead, DirectoryChange, Health, LookupOptions, LookupResult, LookupTarget,
-        ObjectInfo, OpenPin, Page, Purpose, RemoteSource, RequestContext, SourceLoad, WccData, Written,
-        relink::{Relink, Relinked},
-    },
+    remote::{Answer, Change, Changed, Health, OpenPin, Purpose, Query, RemoteSource, RequestContext, SourceLoad},
     shared_calls::SharedCalls,
 };
 use metrics::{Counter, Gauge, counter, gauge};
 use parking_lot::{Mutex, RwLock};
 
-use super::{
-    adapter::{all_piggybacked_bytes, piggybacked_bytes},
-    budget::{Budget, BudgetMode, BudgetShare, Charge, Metered, Outlook, Verdict},
-    read_only_call::{CallKey, ReadOnlyCall},
-};
+use super::budget::{Budget, BudgetMode, BudgetShare, Charge, Metered, Outlook, Verdict};
 
 type Result<T> = std::result::Result<T, SourceError>;
 
@@ -42,9 +33,10 @@ pub struct MeteredSource {
     connection: RwLock<Option<Arc<Connection>>>,
     retired: Mutex<Vec<Arc<Connection>>>,
     /// Connects to the target of a referral. Without it, a source whose path leads through one is unusable.
-    redirect: OnceLock<Redirect>,
+    redirect: Option<Redirect>,
     budget: Mutex<Budget>,
-    shared: SharedCalls<CallKey>,
+    /// The key has the purpose because a speculative request may be refused.
+    shared: SharedCalls<(Query, Credentials, Purpose)>,
     started: Instant,
     /// When the last call began, other than a speculative or an unattended one.
     called: Mutex<Option<Instant>>,
@@ -71,7 +63,7 @@ impl Connection {
 }
 
 /// Connects to the target of a referral.
-type Redirect = Box<dyn Fn(&Referral) -> Option<Arc<dyn RemoteSource>> + Send + Sync>;
+pub type Redirect = Box<dyn Fn(&Referral) -> Option<Arc<dyn RemoteSource>> + Send + Sync>;
 
 /// Maximum number of referrals that are followed in a row, as in Linux.
 pub const REFERRALS_MAX: usize = 8;
@@ -136,13 +128,13 @@ impl BudgetMetrics {
 
 impl MeteredSource {
     /// `source` is the label for metrics.
-    pub fn new(inner: Arc<dyn RemoteSource>, budget: Budget, source: &str) -> Arc<Self> {
+    pub fn new(inner: Arc<dyn RemoteSource>, budget: Budget, source: &str, redirect: Option<Redirect>) -> Arc<Self> {
         let metrics = BudgetMetrics::new(source);
         let (connection, retired) = (RwLock::new(Some(Connection::new(inner))), Mutex::default());
         Arc::new(Self {
             connection,
             retired,
-            redirect: OnceLock::new(),
+            redirect,
             budget: Mutex::new(budget),
             shared: SharedCalls::default(),
             started: Instant::now(),
@@ -160,17 +152,9 @@ impl MeteredSource {
         true
     }
 
-    /// Makes the source follow referrals in its path. `connect` opens a connection to the target of one.
-    pub fn follow_referrals(
-        &self,
-        connect: impl Fn(&Referral) -> Option<Arc<dyn RemoteSource>> + Send + Sync + 'static,
-    ) {
-        let _ = self.redirect.set(Box::new(connect));
-    }
-
     /// Resolves the source's path, unless that has been done on this connection, and switches to the server that has it.
     pub async fn ensure_located(&self) -> Result<()> {
-        let Some(redirect) = self.redirect.get() else { return Ok(()) };
+        let Some(redirect) = &self.redirect else { return Ok(()) };
         for _ in 0..REFERRALS_MAX {
             let connection = self.inner()?;
             let locate =
@@ -266,7 +250,7 @@ impl MeteredSource {
 
     async fn wait_for_budget(&self, by: &RequestContext, charge: Charge) -> Result<()> {
         if !self.connection.read().as_ref().is_some_and(|connection| connection.located.initialized())
-            && self.redirect.get().is_some()
+            && self.redirect.is_some()
         {
             Box::pin(self.ensure_located()).await?;
         }
@@ -286,50 +270,37 @@ impl MeteredSource {
         }
     }
 
-    /// Runs a read-only call, or shares an equal one.
-    async fn share<T: Clone + Send + Sync + 'static, F: Future<Output = T>>(
-        &self,
-        by: &RequestContext,
-        call: ReadOnlyCall,
-        request: impl FnOnce() -> F,
-    ) -> T {
-        self.shared.share((call, by.user.clone(), by.purpose), request).await
+    async fn metered_query(&self, by: &RequestContext, query: &Query) -> Result<Answer> {
+        let (bytes, count) = query.wanted_data();
+        self.admit(by, reads(bytes, count)).await?;
+        let answer = self.inner()?.query(by, query).await;
+        let listed = match &answer {
+            Ok(Answer::Page(page)) => page.entries.iter().map(|entry| entry.name.len() as u64 + ENTRY_BYTES).sum(),
+            _ => 0,
+        };
+        self.settle(
+            reads(bytes, count),
+            Charge { listed, ..reads(answer.as_ref().map_or(0, Answer::data_bytes), count) },
+        );
+        answer
     }
 
-    /// Waits until a request without data may be sent, and returns the connection for it.
-    async fn admitted(&self, by: &RequestContext) -> Result<Arc<Connection>> {
+    async fn root_behind_referrals(&self, by: &RequestContext) -> Result<Answer> {
         self.admit(by, NO_DATA).await?;
-        self.inner()
-    }
-
-    /// Runs a READ within the budget.
-    async fn metered_read(
-        &self,
-        by: &RequestContext,
-        count: u32,
-        read: impl Future<Output = Result<DataRead>>,
-    ) -> Result<DataRead> {
-        let estimate = reads(count.into());
-        self.admit(by, estimate).await?;
-        let read = read.await;
-        self.settle(estimate, reads(read.as_ref().map_or(0, |read| read.data.bytes.len() as u64)));
-        read
-    }
-
-    /// Runs a lookup of `count` objects within the budget.
-    async fn metered_lookup<T>(
-        &self,
-        by: &RequestContext,
-        (count, want): (usize, LookupOptions),
-        lookup: impl Future<Output = Result<T>>,
-        delivered: impl Fn(&T) -> u64,
-    ) -> Result<T> {
-        let charge = |read| Charge { read, reads: if read == 0 { 0 } else { count as u32 }, ..NO_DATA };
-        let estimate = charge(count as u64 * u64::from(want.read));
-        self.admit(by, estimate).await?;
-        let result = lookup.await;
-        self.settle(estimate, charge(result.as_ref().map_or(0, delivered)));
-        result
+        let connection = self.inner()?;
+        match connection.query(by, &Query::Root).await {
+            // The path has become a referral since it was resolved.
+            Err(SourceError::MOVED) if self.redirect.is_some() => {
+                if let Some(current) =
+                    self.connection.write().as_mut().filter(|current| Arc::ptr_eq(current, &connection))
+                {
+                    *current = Connection::new(connection.source.clone());
+                }
+                self.ensure_located().await?;
+                self.inner()?.query(by, &Query::Root).await
+            }
+            root => root,
+        }
     }
 
     fn settle(&self, estimate: Charge, actual: Charge) {
@@ -349,9 +320,9 @@ const NO_DATA: Charge = Charge { read: 0, reads: 0, write: 0, listed: 0 };
 /// Estimated size of a directory entry's handle and attributes.
 const ENTRY_BYTES: u64 = 250;
 
-/// The charge for one READ, or for none if `bytes` is 0.
-fn reads(bytes: u64) -> Charge {
-    Charge { read: bytes, reads: u32::from(bytes > 0), ..NO_DATA }
+/// The charge for `bytes` in `count` READs, or for none if `bytes` is 0.
+fn reads(bytes: u64, count: u32) -> Charge {
+    Charge { read: bytes, reads: if bytes == 0 { 0 } else { count }, ..NO_DATA }
 }
 
 #[async_trait]
@@ -379,22 +350,30 @@ impl RemoteSource for MeteredSource {
         self.inner().is_ok_and(|inner| inner.has_xattrs())
     }
 
-    async fn root(&self, by: &RequestContext) -> Result<ObjectInfo> {
-        self.admit(by, NO_DATA).await?;
-        let connection = self.inner()?;
-        match connection.root(by).await {
-            // The path has become a referral since it was resolved.
-            Err(SourceError::MOVED) if self.redirect.get().is_some() => {
-                if let Some(current) =
-                    self.connection.write().as_mut().filter(|current| Arc::ptr_eq(current, &connection))
-                {
-                    *current = Connection::new(connection.source.clone());
-                }
-                self.ensure_located().await?;
-                self.inner()?.root(by).await
+    async fn query(&self, by: &RequestContext, query: &Query) -> Result<Answer> {
+        match query {
+            Query::LookupMany(targets, _) if targets.is_empty() => Ok(Answer::Lookups(Vec::new())),
+            Query::Root => Box::pin(self.root_behind_referrals(by)).await,
+            // The cache shares its fetches itself.
+            Query::Read { is_fetch: true, .. } => self.metered_query(by, query).await,
+            _ => {
+                self.shared.share((query.clone(), by.user.clone(), by.purpose), || self.metered_query(by, query)).await
             }
-            root => root,
         }
+    }
+
+    async fn mutate(&self, by: &RequestContext, change: Change<'_>) -> Result<Changed> {
+        let (length, is_copy) = match &change {
+            Change::Write { data, .. } => (data.len() as u64, false),
+            Change::Copy { length, .. } => (*length, true),
+            _ => (0, false),
+        };
+        // The source meters a copy as a read and a write.
+        let charge = |write| Charge { write, ..reads(if is_copy { write } else { 0 }, 1) };
+        self.admit(by, charge(length)).await?;
+        let changed = self.inner()?.mutate(by, change).await;
+        self.settle(charge(length), charge(if let Ok(Changed::Written(it)) = &changed { it.count.into() } else { 0 }));
+        changed
     }
 
     fn acl_model(&self) -> Option<AclModel> {
@@ -408,251 +387,20 @@ impl RemoteSource for MeteredSource {
         Ok(self.acl_model())
     }
 
-    async fn acl(&self, by: &RequestContext, object: &ObjectId) -> Result<Acl> {
-        let call = ReadOnlyCall::Acl(*object);
-        self.share(by, call, || async { self.admitted(by).await?.acl(by, object).await }).await
-    }
-
-    async fn set_acl(&self, by: &RequestContext, object: &ObjectId, acl: &Acl) -> Result<WccData> {
-        self.admitted(by).await?.set_acl(by, object, acl).await
-    }
-
-    async fn clone_range(
-        &self,
-        by: &RequestContext,
-        from: (&ObjectId, u64),
-        to: (&ObjectId, u64),
-        length: u64,
-    ) -> Result<WccData> {
-        self.admitted(by).await?.clone_range(by, from, to, length).await
-    }
-
     fn can_copy(&self, to: &ObjectId) -> bool {
         // A budget paces a copy only if that is made of READs and WRITEs.
         self.sustained_rate().is_none() && self.inner().is_ok_and(|inner| inner.can_copy(to))
     }
 
-    async fn copy(
-        &self,
-        by: &RequestContext,
-        from: (&ObjectId, &FileAttributes, u64),
-        to: (&ObjectId, u64),
-        length: u64,
-    ) -> Result<Written> {
-        // The source meters a copy as a read and a write.
-        let charge = |bytes| Charge { write: bytes, ..reads(bytes) };
-        self.admit(by, charge(length)).await?;
-        let copied = self.inner()?.copy(by, from, to, length).await;
-        self.settle(charge(length), charge(copied.as_ref().map_or(0, |copied| copied.count.into())));
-        copied
-    }
-
-    async fn referral(&self, by: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<Referral> {
-        let call = ReadOnlyCall::Referral(*dir, Bytes::copy_from_slice(name));
-        self.share(by, call, || async { self.admitted(by).await?.referral(by, dir, name).await }).await
-    }
-
-    async fn lookup_attributes(
-        &self,
-        by: &RequestContext,
-        target: &LookupTarget,
-        want: LookupOptions,
-    ) -> Result<LookupResult> {
-        let lookup = async { self.inner()?.lookup_attributes(by, target, want).await };
-        let call = ReadOnlyCall::Lookup(target.clone(), want);
-        self.share(by, call, || self.metered_lookup(by, (1, want), lookup, piggybacked_bytes)).await
-    }
-
-    async fn lookup_attributes_many(
-        &self,
-        by: &RequestContext,
-        targets: &[LookupTarget],
-        want: LookupOptions,
-    ) -> Result<Vec<Result<LookupResult>>> {
-        if targets.is_empty() {
-            return Ok(Vec::new());
-        }
-        let lookup = async { self.inner()?.lookup_attributes_many(by, targets, want).await };
-        let delivered = |results: &Vec<_>| all_piggybacked_bytes(results);
-        let call = ReadOnlyCall::LookupMany(targets.to_vec(), want);
-        self.share(by, call, || self.metered_lookup(by, (targets.len(), want), lookup, delivered)).await
-    }
-
-    async fn parent(&self, by: &RequestContext, dir: &ObjectId) -> Result<ObjectInfo> {
-        let call = ReadOnlyCall::Parent(*dir);
-        self.share(by, call, || async { self.admitted(by).await?.parent(by, dir).await }).await
-    }
-
-    async fn read(&self, by: &RequestContext, file: &ObjectId, offset: u64, count: u32) -> Result<DataRead> {
-        let read = async { self.inner()?.read(by, file, offset, count).await };
-        self.share(by, ReadOnlyCall::Read { file: *file, offset, count }, || self.metered_read(by, count, read)).await
-    }
-
-    async fn fetch(&self, by: &RequestContext, file: &ObjectId, offset: u64, count: u32) -> Result<DataRead> {
-        self.metered_read(by, count, async { self.inner()?.fetch(by, file, offset, count).await }).await
-    }
-
     async fn keep_open(&self, by: &RequestContext, file: &ObjectId) -> Result<Option<Box<dyn OpenPin>>> {
-        self.admitted(by).await?.keep_open(by, file).await
+        self.admit(by, NO_DATA).await?;
+        self.inner()?.keep_open(by, file).await
     }
 
     fn before_unlink(&self, file: &ObjectId) {
         if let Ok(inner) = self.inner() {
             inner.before_unlink(file);
         }
-    }
-
-    async fn open_to_write(&self, by: &RequestContext, file: &ObjectId) -> Result<()> {
-        self.admitted(by).await?.open_to_write(by, file).await
-    }
-
-    async fn write(
-        &self,
-        by: &RequestContext,
-        file: &ObjectId,
-        offset: u64,
-        data: Bytes,
-        stable: bool,
-    ) -> Result<Written> {
-        let estimate = Charge { write: data.len() as u64, ..NO_DATA };
-        self.admit(by, estimate).await?;
-        let written = self.inner()?.write(by, file, offset, data, stable).await;
-        let count = written.as_ref().map_or(0, |written| u64::from(written.count));
-        self.settle(estimate, Charge { write: count, ..NO_DATA });
-        written
-    }
-
-    async fn commit(&self, by: &RequestContext, file: &ObjectId) -> Result<Committed> {
-        self.admitted(by).await?.commit(by, file).await
-    }
-
-    async fn set_attributes(&self, by: &RequestContext, file: &ObjectId, set: &SetAttributes) -> Result<WccData> {
-        self.admitted(by).await?.set_attributes(by, file, set).await
-    }
-
-    async fn create(
-        &self,
-        by: &RequestContext,
-        dir: &ObjectId,
-        name: &[u8],
-        exclusive: bool,
-        set: &SetAttributes,
-    ) -> Result<CreateResult> {
-        self.admitted(by).await?.create(by, dir, name, exclusive, set).await
-    }
-
-    async fn make(
-        &self,
-        by: &RequestContext,
-        dir: &ObjectId,
-        name: &[u8],
-        object: &NewObject,
-        set: &SetAttributes,
-    ) -> Result<CreateResult> {
-        self.admitted(by).await?.make(by, dir, name, object, set).await
-    }
-
-    async fn link(&self, by: &RequestContext, file: &ObjectId, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange> {
-        self.admitted(by).await?.link(by, file, dir, name).await
-    }
-
-    async fn remove(&self, by: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange> {
-        self.admitted(by).await?.remove(by, dir, name).await
-    }
-
-    async fn rename(
-        &self,
-        by: &RequestContext,
-        from: (&ObjectId, &[u8]),
-        to: (&ObjectId, &[u8]),
-    ) -> Result<(DirectoryChange, DirectoryChange)> {
-        self.admitted(by).await?.rename(by, from, to).await
-    }
-
-    async fn remove_existing(&self, by: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange> {
-        self.admitted(by).await?.remove_existing(by, dir, name).await
-    }
-
-    async fn rename_existing(
-        &self,
-        by: &RequestContext,
-        object: &ObjectId,
-        from: (&ObjectId, &[u8]),
-        to: (&ObjectId, &[u8]),
-    ) -> Result<(DirectoryChange, DirectoryChange)> {
-        self.admitted(by).await?.rename_existing(by, object, from, to).await
-    }
-
-    async fn relink(&self, by: &RequestContext, file: &ObjectId, how: Relink<'_>) -> Result<Relinked> {
-        self.admitted(by).await?.relink(by, file, how).await
-    }
-
-    async fn read_link(&self, by: &RequestContext, link: &ObjectId) -> Result<Bytes> {
-        let call = ReadOnlyCall::ReadLink(*link);
-        self.share(by, call, || async { self.admitted(by).await?.read_link(by, link).await }).await
-    }
-
-    async fn read_directory(
-        &self,
-        by: &RequestContext,
-        dir: &ObjectId,
-        cookie: u64,
-        verifier: u64,
-        bytes: u32,
-    ) -> Result<Page> {
-        let list = || async {
-            let page = self.admitted(by).await?.read_directory(by, dir, cookie, verifier, bytes).await?;
-            let listed = page.entries.iter().map(|entry| entry.name.len() as u64 + ENTRY_BYTES).sum();
-            self.settle(NO_DATA, Charge { listed, ..NO_DATA });
-            Ok(page)
-        };
-        self.share(by, ReadOnlyCall::ReadDirectory { dir: *dir, cookie, verifier, bytes }, list).await
-    }
-
-    async fn space(&self, by: &RequestContext, object: &ObjectId) -> Result<SpaceAttributes> {
-        let call = ReadOnlyCall::Space(*object);
-        self.share(by, call, || async { self.admitted(by).await?.space(by, object).await }).await
-    }
-
-    async fn seek(&self, by: &RequestContext, file: &ObjectId, offset: u64, what: SeekWhat) -> Result<Option<u64>> {
-        let call = ReadOnlyCall::Seek(*file, offset, what);
-        self.share(by, call, || async { self.admitted(by).await?.seek(by, file, offset, what).await }).await
-    }
-
-    async fn allocate(
-        &self,
-        by: &RequestContext,
-        file: &ObjectId,
-        offset: u64,
-        length: u64,
-        punch: bool,
-    ) -> Result<WccData> {
-        self.admitted(by).await?.allocate(by, file, offset, length, punch).await
-    }
-
-    async fn xattr_get(&self, by: &RequestContext, file: &ObjectId, name: &[u8]) -> Result<Bytes> {
-        let call = ReadOnlyCall::Xattr(*file, Bytes::copy_from_slice(name));
-        self.share(by, call, || async { self.admitted(by).await?.xattr_get(by, file, name).await }).await
-    }
-
-    async fn xattr_list(&self, by: &RequestContext, file: &ObjectId) -> Result<Vec<Bytes>> {
-        let call = ReadOnlyCall::XattrNames(*file);
-        self.share(by, call, || async { self.admitted(by).await?.xattr_list(by, file).await }).await
-    }
-
-    async fn xattr_set(
-        &self,
-        by: &RequestContext,
-        file: &ObjectId,
-        name: &[u8],
-        value: &Bytes,
-        how: XattrSet,
-    ) -> Result<WccData> {
-        self.admitted(by).await?.xattr_set(by, file, name, value, how).await
-    }
-
-    async fn xattr_remove(&self, by: &RequestContext, file: &ObjectId, name: &[u8]) -> Result<WccData> {
-        self.admitted(by).await?.xattr_remove(by, file, name).await
     }
 
     async fn close(&self) {

@@ -128,5 +128,5 @@ async fn nfs3_mounts_only_exports_that_allow_auth_sys() {
     client.mount("/open").await;
     client.mount("/both").await;
     let refused = client.call::<forebay_proto::nfs3::mount::Mnt>(Opaque::new("/sealed").unwrap()).await;
-    assert!(refused.is_err(), "{refused:?}");
+    assert_eq!(refused.unwrap_err().status, forebay_proto::nfs3::Status::Access);
 }

@@ -51,10 +51,12 @@ fn list(farm: &Farm, node: usize, command: &[&str]) -> Vec<Value> {
 
 #[test]
 fn pin_exceeds_one_node_and_follows_the_ring() {
+    // A node may pin 78 MiB: less than the set. Its share, 30 MiB on average, exceeds that in one of 10^25 runs.
+    const CACHE_MIB: u64 = 150;
     let large = (0..90).map(|number| (format!("set/{}/{number}", number % 3), MIB));
     let small = (0..40).map(|number| (format!("set/small/{number}"), 100));
     let files: Vec<_> = large.chain(small).chain([("set/.git/pack".into(), 9 * MIB)]).collect();
-    let mut farm = cluster("no_root_squash", 110, &files);
+    let mut farm = cluster("no_root_squash", CACHE_MIB, &files);
     let source_mib = |farm: &Farm| sum(&farm.source_metrics(), "forebay_nfs_read_bytes_total") / MIB;
     let holds = |farm: &Farm, mib: u64| {
         let nodes = pinned_mib(farm);
@@ -73,7 +75,7 @@ fn pin_exceeds_one_node_and_follows_the_ring() {
     let pins = run(&farm, 2, &["pin", "--list"]);
     assert!(pins.contains("done") && pins.contains("130/130") && pins.contains("/tree/set --exclude .git"), "{pins}");
 
-    start(&mut farm, 3, 110);
+    start(&mut farm, 3, CACHE_MIB);
     farm.wait_for_ring();
     farm.wait("the new node has its part", || holds(&farm, 90) && cached(&farm, 3).contains("100%  /tree/set in"));
 

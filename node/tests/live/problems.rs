@@ -126,9 +126,10 @@ fn lost_quorum_appears_and_clears() {
     farm.wait_for_voters();
     farm.kill(1);
     farm.kill(2);
-    assert!(!appears(&farm, 0, "no-quorum", "no quorum"));
+    // The survivor's node lease has not ended yet.
     let status = output_text(&forebay(farm.admin(0), None, &["status"]));
     assert!(status.starts_with("CRITICAL no-quorum") && status.contains("1 of 3 voters"), "{status}");
+    assert!(!appears(&farm, 0, "no-quorum", "no quorum"));
     assert!(farm.metrics(0).contains("\nforebay_quorum 0\n"));
     farm.start(1);
     clears(&farm, 0, "no-quorum");

@@ -19,7 +19,7 @@ use crate::{
     farm::{Farm, done},
 };
 
-/// Enough files that each node is the file owner of some.
+/// Each node is the file owner of some in 98 of 100 runs. No assertion may depend on that.
 const FILES: usize = 12;
 
 pub fn three_nodes() -> Farm {

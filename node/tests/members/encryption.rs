@@ -1,7 +1,10 @@
 //! A TLS client connected to a node other than its home node.
 
-use forebay_client::{Connection, Session, SessionOptions};
-use forebay_proto::nfs4::{Op, OpReply, Status, ops::sequence::SequenceArgs};
+use forebay_client::{CallError, Connection, Session, SessionOptions};
+use forebay_proto::{
+    nfs4::{Op, OpReply, Status, ops::sequence::SequenceArgs},
+    rpc::{AuthStatus, ReplyHeader},
+};
 
 use crate::{
     common::{authority::Authority, ops},
@@ -51,5 +54,7 @@ async fn relayed_calls_of_tls_client_are_encrypted() {
     assert_eq!(status, Status::Ok, "the home node must learn the client's certificate: {replies:?}");
     assert!(matches!(replies.last(), Some(OpReply::Read(Ok(read))) if read.data[..] == *b"content"));
     assert_eq!(encrypted(&farm, 0), before + 1, "the relay connection is encrypted");
-    assert!(Session::open(&SessionOptions::new(farm.nfs(1), "another", 0, 0)).await.is_err());
+    let refused = Session::open(&SessionOptions::new(farm.nfs(1), "another", 0, 0)).await;
+    let too_weak = ReplyHeader::AuthError(AuthStatus::TOO_WEAK);
+    assert!(matches!(refused, Err(CallError::Refused(header)) if header == too_weak), "{refused:?}");
 }

@@ -274,8 +274,9 @@ async fn only_one_of_two_conflicting_exports_is_added() {
     // A cluster may have no exports. A node that then starts with an export adds it for all nodes.
     for round in 0..5 {
         change(&farm, 1, &["rm", &format!("/r{round}")]);
+        // This also renews the client's lease, which the five commands together can outlast.
+        assert_eq!(root(&session).await.0, names[round + 1..]);
     }
-    assert_eq!(root(&session).await.0, Vec::<String>::new());
     drop(session);
     farm.kill(2);
     farm.start(2);

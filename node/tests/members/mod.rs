@@ -25,6 +25,7 @@ mod recalls;
 mod recovery;
 mod removed;
 mod restore;
+mod samples;
 mod source_restart;
 mod stall;
 mod standalone;

@@ -6,7 +6,11 @@ use std::{fs, path::PathBuf};
 use forebay_client::Session;
 use forebay_proto::nfs4::{LockType, Op, OpReply, Stateid, Status};
 
-use crate::{common::{ops::*, run_retrying}, farm::Farm, members::growth::forebay};
+use crate::{
+    common::{ops::*, run_retrying},
+    farm::Farm,
+    members::growth::forebay,
+};
 
 /// One node or three. `/tree/sub` is also served as `/sub`.
 fn overlapping(nodes: usize) -> Farm {

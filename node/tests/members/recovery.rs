@@ -136,7 +136,8 @@ async fn survivor_recovers_without_backups_and_old_voters_join_it() {
     assert!(failed(&farm.recover(0, true)).contains("has a quorum"));
     (1..3).for_each(|node| farm.kill(node));
     let absent = format!("at {}", farm.control(2));
-    farm.wait("the loss of the quorum", || failed(&farm.recover(0, false)).contains(&absent));
+    let refusal = failed(&farm.recover(0, false));
+    assert!(refusal.contains(&absent), "the loss of the quorum is seen at once: {refusal}");
     let output = farm.recover(0, true);
     assert!(output.status.success(), "{output:?}");
     assert_reclaimed(&farm, &file).await;

@@ -14,7 +14,7 @@ use crate::{
     farm::{Farm, done},
 };
 
-const RECOVERY_KEY: &str = "a recovery key that only the test knows, nobody else\n";
+pub(super) const RECOVERY_KEY: &str = "a recovery key that only the test knows, nobody else\n";
 
 pub(super) fn forebay(arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_forebay")).args(arguments).env_remove("FOREBAY_RECOVERY_KEY").output().unwrap()

@@ -9,6 +9,9 @@
 //! * A payload in a reply does not share a much larger allocation, because the cache retains it and accounts only for
 //!   its length.
 
+mod calls;
+mod change;
+mod query;
 pub mod relink;
 
 use std::{fmt, sync::Arc, time::Duration};
@@ -18,13 +21,12 @@ use bytes::Bytes;
 use forebay_proto::cluster::{FileKey, NodeId};
 use serde::{Deserialize, Serialize};
 
-use self::relink::{Relink, Relinked};
-use super::{
-    AccessMask, Credentials, FileAttributes, NewObject, ObjectId, SeekWhat, SetAttributes, SourceError,
-    SpaceAttributes, XattrSet,
-    acl::{Acl, AclModel},
-    referral::Referral,
+pub use self::{
+    calls::SourceCalls,
+    change::{Change, Changed},
+    query::{Answer, Query},
 };
+use super::{AccessMask, Credentials, FileAttributes, ObjectId, SourceError, acl::AclModel, referral::Referral};
 
 /// The bytes per second that a source is taken to deliver, as far as its replies do not show otherwise.
 pub const ASSUMED_RATE: f64 = 32e6;
@@ -264,9 +266,13 @@ impl SourceLoad {
     }
 }
 
-/// A source on the network. See the module for the rules.
+/// A source on the network. See the module for the rules, and [`SourceCalls`] for a method for each request.
 #[async_trait]
 pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
+    async fn query(&self, ctx: &RequestContext, query: &Query) -> Result<Answer, SourceError>;
+
+    async fn mutate(&self, ctx: &RequestContext, change: Change<'_>) -> Result<Changed, SourceError>;
+
     /// The last known health. Sends no request.
     fn health(&self) -> Health;
 
@@ -291,50 +297,6 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
         false
     }
 
-    /// The directory that the source's URL names.
-    async fn root(&self, ctx: &RequestContext) -> Result<ObjectInfo, SourceError>;
-
-    /// Fetches an object's attributes in one round trip: LOOKUP if the target is a name, then GETATTR.
-    async fn lookup_attributes(
-        &self,
-        ctx: &RequestContext,
-        target: &LookupTarget,
-        options: LookupOptions,
-    ) -> Result<LookupResult, SourceError>;
-
-    /// As [`RemoteSource::lookup_attributes`] for many targets, in as few round trips as the source's limits allow. The
-    /// results are in the order of the targets.
-    async fn lookup_attributes_many(
-        &self,
-        ctx: &RequestContext,
-        targets: &[LookupTarget],
-        options: LookupOptions,
-    ) -> Result<Vec<Result<LookupResult, SourceError>>, SourceError>;
-
-    /// The parent of a directory.
-    async fn parent(&self, ctx: &RequestContext, dir: &ObjectId) -> Result<ObjectInfo, SourceError>;
-
-    /// Reads `count` bytes, or up to the end of the file, whatever the source's maximum read size is.
-    async fn read(
-        &self,
-        ctx: &RequestContext,
-        file: &ObjectId,
-        offset: u64,
-        count: u32,
-    ) -> Result<DataRead, SourceError>;
-
-    /// As [`RemoteSource::read`], for data that will be cached. It has no deadline while the source is alive, since
-    /// abandoning a slow READ wastes the reply and adds a second request to the source's queue.
-    async fn fetch(
-        &self,
-        ctx: &RequestContext,
-        file: &ObjectId,
-        offset: u64,
-        count: u32,
-    ) -> Result<DataRead, SourceError> {
-        self.read(ctx, file, offset, count).await
-    }
-
     /// Opens a regular file at the source, so that it stays usable after its last link is removed. `None` if the
     /// protocol has no opens.
     async fn keep_open(
@@ -349,151 +311,6 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
     /// needs it, because an open keeps the space of a removed file allocated. Does not wait for the source.
     fn before_unlink(&self, _file: &ObjectId) {}
 
-    /// Finds the error for a refused open for writing. ACCESS does not distinguish a read-only file system.
-    async fn open_to_write(&self, _ctx: &RequestContext, _file: &ObjectId) -> Result<(), SourceError> {
-        Err(SourceError::Errno(libc::EACCES))
-    }
-
-    /// Writes at least one byte, to stable storage if `stable`.
-    async fn write(
-        &self,
-        ctx: &RequestContext,
-        file: &ObjectId,
-        offset: u64,
-        data: Bytes,
-        stable: bool,
-    ) -> Result<Written, SourceError>;
-
-    /// Puts what was written on stable storage.
-    async fn commit(&self, ctx: &RequestContext, file: &ObjectId) -> Result<Committed, SourceError>;
-
-    async fn set_attributes(
-        &self,
-        ctx: &RequestContext,
-        file: &ObjectId,
-        set: &SetAttributes,
-    ) -> Result<WccData, SourceError>;
-
-    /// Creates a regular file. If the name exists, the result is `EEXIST` with `exclusive`, and otherwise the existing
-    /// object of any type, unchanged.
-    async fn create(
-        &self,
-        ctx: &RequestContext,
-        dir: &ObjectId,
-        name: &[u8],
-        exclusive: bool,
-        set: &SetAttributes,
-    ) -> Result<CreateResult, SourceError>;
-
-    /// Creates an object other than a regular file. `EEXIST` if the name exists.
-    async fn make(
-        &self,
-        ctx: &RequestContext,
-        dir: &ObjectId,
-        name: &[u8],
-        object: &NewObject,
-        set: &SetAttributes,
-    ) -> Result<CreateResult, SourceError>;
-
-    /// Creates a hard link.
-    async fn link(
-        &self,
-        ctx: &RequestContext,
-        file: &ObjectId,
-        dir: &ObjectId,
-        name: &[u8],
-    ) -> Result<DirectoryChange, SourceError>;
-
-    /// Removes a name (of a directory: if it is empty).
-    async fn remove(&self, ctx: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange, SourceError>;
-
-    /// Renames, and returns the changes of the old and the new directory.
-    async fn rename(
-        &self,
-        ctx: &RequestContext,
-        from: (&ObjectId, &[u8]),
-        to: (&ObjectId, &[u8]),
-    ) -> Result<(DirectoryChange, DirectoryChange), SourceError>;
-
-    /// As [`RemoteSource::remove`], where the caller has just seen that the name exists. This saves the lookup without
-    /// which `ENOENT` for a retransmission could not be attributed to the first transmission.
-    async fn remove_existing(
-        &self,
-        ctx: &RequestContext,
-        dir: &ObjectId,
-        name: &[u8],
-    ) -> Result<DirectoryChange, SourceError> {
-        self.remove(ctx, dir, name).await
-    }
-
-    /// As [`RemoteSource::rename`], where the caller has just seen that the old name resolves to `object`.
-    async fn rename_existing(
-        &self,
-        ctx: &RequestContext,
-        _object: &ObjectId,
-        from: (&ObjectId, &[u8]),
-        to: (&ObjectId, &[u8]),
-    ) -> Result<(DirectoryChange, DirectoryChange), SourceError> {
-        self.rename(ctx, from, to).await
-    }
-
-    /// Links, removes or renames what the caller takes for the regular file `file`, and reports that file's attributes
-    /// if that needs no further round trip.
-    async fn relink(&self, ctx: &RequestContext, file: &ObjectId, how: Relink<'_>) -> Result<Relinked, SourceError> {
-        how.send(self, ctx, file).await
-    }
-
-    /// The target of a symbolic link.
-    async fn read_link(&self, ctx: &RequestContext, link: &ObjectId) -> Result<Bytes, SourceError>;
-
-    /// Reads about `bytes` of entries with attributes, after `cookie`. The first page has cookie 0 and verifier 0.
-    /// `BadCookie` if the source rejects either.
-    async fn read_directory(
-        &self,
-        ctx: &RequestContext,
-        dir: &ObjectId,
-        cookie: u64,
-        verifier: u64,
-        bytes: u32,
-    ) -> Result<Page, SourceError>;
-
-    /// The first `limit` names in a directory. Unlike [`RemoteSource::read_directory`], this does not make the server
-    /// enter the file systems that are mounted there.
-    async fn list_names(
-        &self,
-        _ctx: &RequestContext,
-        _dir: &ObjectId,
-        _limit: usize,
-    ) -> Result<Vec<Bytes>, SourceError> {
-        Err(SourceError::UNSUPPORTED)
-    }
-
-    /// Space of the file system an object is on.
-    async fn space(&self, ctx: &RequestContext, object: &ObjectId) -> Result<SpaceAttributes, SourceError>;
-
-    /// The offset of the next data or hole, or `None` beyond the end. `ENOTSUP` if the source lacks SEEK.
-    async fn seek(
-        &self,
-        _ctx: &RequestContext,
-        _file: &ObjectId,
-        _offset: u64,
-        _what: SeekWhat,
-    ) -> Result<Option<u64>, SourceError> {
-        Err(SourceError::UNSUPPORTED)
-    }
-
-    /// Reserves (`punch` false) or frees space.
-    async fn allocate(
-        &self,
-        _ctx: &RequestContext,
-        _file: &ObjectId,
-        _offset: u64,
-        _length: u64,
-        _punch: bool,
-    ) -> Result<WccData, SourceError> {
-        Err(SourceError::UNSUPPORTED)
-    }
-
     /// The kind of ACL that the source stores. `None` if it is not known to have ACLs.
     fn acl_model(&self) -> Option<AclModel> {
         None
@@ -504,86 +321,15 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
         Ok(self.acl_model())
     }
 
-    /// An object's ACL, in the source's model.
-    async fn acl(&self, _ctx: &RequestContext, _object: &ObjectId) -> Result<Acl, SourceError> {
-        Err(SourceError::UNSUPPORTED)
-    }
-
-    /// Replaces an object's ACL with one in the source's model.
-    async fn set_acl(&self, _ctx: &RequestContext, _object: &ObjectId, _acl: &Acl) -> Result<WccData, SourceError> {
-        Err(SourceError::UNSUPPORTED)
-    }
-
-    /// Makes a range of `to` share the storage of a range of `from`. Each is a file and an offset. A length of 0 means
-    /// up to the end of `from`.
-    async fn clone_range(
-        &self,
-        _ctx: &RequestContext,
-        _from: (&ObjectId, u64),
-        _to: (&ObjectId, u64),
-        _length: u64,
-    ) -> Result<WccData, SourceError> {
-        Err(SourceError::UNSUPPORTED)
-    }
-
-    /// Whether [`RemoteSource::copy`] is worth trying for this target. Sends no request.
+    /// Whether [`Change::Copy`] is worth trying for this target. Sends no request.
     fn can_copy(&self, _to: &ObjectId) -> bool {
         false
-    }
-
-    /// Copies at least one byte within the source. `from` is a file, the version that it must have, and an offset.
-    /// `ENOTSUP` if the caller must copy the data itself.
-    async fn copy(
-        &self,
-        _ctx: &RequestContext,
-        _from: (&ObjectId, &FileAttributes, u64),
-        _to: (&ObjectId, u64),
-        _length: u64,
-    ) -> Result<Written, SourceError> {
-        Err(SourceError::UNSUPPORTED)
-    }
-
-    /// Where a name leads whose lookup has failed with [`SourceError::MOVED`].
-    async fn referral(&self, _ctx: &RequestContext, _dir: &ObjectId, _name: &[u8]) -> Result<Referral, SourceError> {
-        Err(SourceError::MOVED)
     }
 
     /// Resolves the source's path, and learns the properties of its file system. Returns the new location of the root
     /// if the path leads through a referral.
     async fn locate(&self) -> Result<Option<Referral>, SourceError> {
         Ok(None)
-    }
-
-    /// The value of an extended attribute (RFC 8276: without its `user.`).
-    async fn xattr_get(&self, _ctx: &RequestContext, _file: &ObjectId, _name: &[u8]) -> Result<Bytes, SourceError> {
-        Err(SourceError::UNSUPPORTED)
-    }
-
-    /// Names of extended attributes.
-    async fn xattr_list(&self, _ctx: &RequestContext, _file: &ObjectId) -> Result<Vec<Bytes>, SourceError> {
-        Err(SourceError::UNSUPPORTED)
-    }
-
-    /// Sets an extended attribute.
-    async fn xattr_set(
-        &self,
-        _ctx: &RequestContext,
-        _file: &ObjectId,
-        _name: &[u8],
-        _value: &Bytes,
-        _how: XattrSet,
-    ) -> Result<WccData, SourceError> {
-        Err(SourceError::UNSUPPORTED)
-    }
-
-    /// Removes an extended attribute.
-    async fn xattr_remove(
-        &self,
-        _ctx: &RequestContext,
-        _file: &ObjectId,
-        _name: &[u8],
-    ) -> Result<WccData, SourceError> {
-        Err(SourceError::UNSUPPORTED)
     }
 
     /// The nodes that cache the data at `offset`: its stripe owner, then the successors on the ring. Empty outside a

@@ -1,4 +1,7 @@
 //! Sizes and times as people write them.
+//!
+//! The export table stores these spellings, and every node must read the same value from them. The parsers of libraries
+//! round fractions differently, and accept more than a node of the previous release can read.
 
 use std::time::Duration;
 
@@ -39,14 +42,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
 
 /// Bytes with a unit, for people.
 pub fn show_size(bytes: u64) -> String {
-    let units = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let mut value = bytes as f64;
-    let mut index = 0;
-    while value >= 1024.0 && index + 1 < units.len() {
-        value /= 1024.0;
-        index += 1;
-    }
-    if index == 0 { format!("{bytes} B") } else { format!("{value:.1} {}", units[index]) }
+    bytesize::ByteSize(bytes).display().iec().to_string()
 }
 
 #[cfg(test)]

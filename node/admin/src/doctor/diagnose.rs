@@ -411,12 +411,9 @@ fn percent(share: f64) -> String {
     format!("{:.0} %", share * 100.0)
 }
 
-/// Formats a byte count with a binary unit.
+/// Formats a computed number of bytes.
 pub fn bytes(count: f64) -> String {
-    let units = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let power = (count.max(1.0).log2() / 10.0).floor().clamp(0.0, 4.0);
-    let digits = usize::from(power > 0.0);
-    format!("{:.digits$} {}", count / 1024_f64.powf(power), units[power as usize])
+    forebay_vfs::units::show_size(count as u64)
 }
 
 #[cfg(test)]

@@ -8,13 +8,11 @@ use std::{
 };
 
 use forebay_cache::Consistency;
-use forebay_config::{
-    encryption::examine,
-    memory_limit::{kilobytes, memory_limit},
-};
+use forebay_config::{encryption::examine, memory_limit::own_memory_limit};
 use forebay_exports::source::network::NetworkSource;
 use forebay_server::files::{ExportOptions, Squash, tree::Tree};
 use forebay_store::QUEUE_BYTES;
+use procfs::process::Process;
 
 use super::certificates::CertificateSample;
 use crate::Admin;
@@ -237,32 +235,19 @@ fn nfs_sample(state: &Admin) -> NfsSample {
 }
 
 pub fn process_now() -> ProcessSample {
-    process_sample(Path::new("/proc/self"), Path::new("/sys/fs/cgroup"))
+    let status = Process::myself().and_then(|process| process.status());
+    ProcessSample {
+        cpu_s: cpu_now(),
+        cores: std::thread::available_parallelism().map_or(1.0, |cores| cores.get() as f64),
+        resident_bytes: status.ok().and_then(|status| status.vmrss).unwrap_or(0) * 1024,
+        memory_limit: own_memory_limit(),
+    }
 }
 
 /// Seconds of CPU that the process has used.
 pub fn cpu_now() -> f64 {
-    cpu_seconds(&std::fs::read_to_string("/proc/self/stat").unwrap_or_default())
-}
-
-fn process_sample(process: &Path, cgroup: &Path) -> ProcessSample {
-    let read = |path: &Path| std::fs::read_to_string(path).unwrap_or_default();
-    let status = read(&process.join("status"));
-    ProcessSample {
-        cpu_s: cpu_seconds(&read(&process.join("stat"))),
-        cores: std::thread::available_parallelism().map_or(1.0, |cores| cores.get() as f64),
-        resident_bytes: kilobytes(&status, "VmRSS:"),
-        memory_limit: memory_limit(process, cgroup),
-    }
-}
-
-/// User and system time out of `/proc/self/stat` (fields 14 and 15, in clock ticks).
-fn cpu_seconds(stat: &str) -> f64 {
-    // The second field is the process name, which may contain any character.
-    let after_name = stat.rsplit(')').next().unwrap_or_default();
-    let fields = after_name.split_whitespace().skip(11).take(2);
-    let ticks: u64 = fields.filter_map(|field| field.parse::<u64>().ok()).sum();
-    ticks as f64 / rustix::param::clock_ticks_per_second() as f64
+    let ticks = Process::myself().and_then(|process| process.stat()).map_or(0, |stat| stat.utime + stat.stime);
+    ticks as f64 / procfs::ticks_per_second() as f64
 }
 
 /// The interfaces that report a link speed.
@@ -285,10 +270,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn proc_files_are_parsed() {
-        let stat = "17 (a (b) c) S 1 17 17 0 -1 4194560 1 2 3 4 250 150 0 0 20 0 5 0 99 1 2";
-        assert_eq!(cpu_seconds(stat) * rustix::param::clock_ticks_per_second() as f64, 400.0);
-        assert_eq!(kilobytes("Name:\tx\nVmRSS:\t  2048 kB\n", "VmRSS:"), 2 << 20);
+    fn process_is_measured() {
+        while cpu_now() == 0.0 {}
         let process = process_now();
         assert!(process.cores >= 1.0 && process.resident_bytes > 1 << 20, "{process:?}");
         assert!(process.memory_limit >= process.resident_bytes, "{process:?}");

@@ -10,6 +10,7 @@ mod sources;
 use std::{collections::BTreeMap, fmt::Write as _, sync::Arc, time::Duration};
 
 use axum::{Json, extract::State};
+use forebay_meta::state::NODE_LEASE_MS;
 use serde::{Deserialize, Serialize};
 
 pub(super) use self::{
@@ -29,6 +30,7 @@ const NO_QUORUM: &str = "no-quorum";
 const PEER_TIMEOUT: Duration = Duration::from_millis(900);
 /// How long a request waits for the checks of sources that it has started.
 const CHECK_WAIT: Duration = Duration::from_millis(300);
+const QUORUM_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The body of `GET /v1/problems`, and a part of that of `GET /status`.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -63,7 +65,32 @@ pub(super) async fn of_cluster(queries: &Queries, checks_sources: bool) -> Vec<N
 }
 
 pub(super) async fn handle(State(queries): State<Arc<Queries>>) -> Json<Problems> {
+    await_quorum_verdict(&queries.admin).await;
     Json(Problems { problems: of_cluster(&queries, true).await })
+}
+
+/// A node lease outlasts the quorum that granted it. Waits until a quorum answers or the lease ends, so that a quorum that
+/// has just been lost is reported, and a short election is not.
+async fn await_quorum_verdict(admin: &Admin) {
+    if admin.cluster.is_none() {
+        return;
+    }
+    let confirmed = async {
+        while admin.server.plane.catch_up().await.is_err() {
+            tokio::time::sleep(QUORUM_POLL_INTERVAL).await;
+        }
+    };
+    let expired = async {
+        while admin.server.may_mutate() {
+            tokio::time::sleep(QUORUM_POLL_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        () = confirmed => {}
+        () = expired => {}
+        // A lease that is still valid then has been renewed by a quorum.
+        () = tokio::time::sleep(Duration::from_millis(NODE_LEASE_MS)) => {}
+    }
 }
 
 /// A problem that all responding nodes have is listed once, without a node.

@@ -1,12 +1,18 @@
 //! Connects the node to the fleet controller (`forebay-deploy`), which monitors the instance and its Auto Scaling
 //! group. Without `--imds` there is no controller, and AWS is never contacted.
 
-use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeSet, HashMap},
+    net::IpAddr,
+    sync::Arc,
+    time::Duration,
+};
 
 use async_trait::async_trait;
 use forebay_cluster::{join::Seeds, membership::Cluster, options::ClusterConfig};
 use forebay_deploy::{MetricSample, Node, Publisher};
 use forebay_meta::state::{NodeId, NodeState, Nodes};
+use procfs::net::DeviceStatus;
 
 use super::{FailingCallStatus, FleetStatus, MonitoredNode};
 
@@ -154,11 +160,10 @@ impl Seeds for GroupSeeds {
     }
 }
 
-/// The bytes that the busiest network interface has sent, by the text of `/proc/net/dev`. Chunks for peers use up an
-/// instance's bandwidth just as replies to clients do.
-fn sent_by_interface(table: &str) -> u64 {
-    let rows = table.lines().filter_map(|line| line.split_once(':')).filter(|(name, _)| name.trim() != "lo");
-    rows.filter_map(|(_, counters)| counters.split_whitespace().nth(8)?.parse().ok()).max().unwrap_or(0)
+/// The bytes that the busiest network interface has sent. Chunks for peers use up an instance's bandwidth just as replies
+/// to clients do.
+fn sent_by_interface(interfaces: &HashMap<String, DeviceStatus>) -> u64 {
+    interfaces.values().filter(|it| it.name != "lo").map(|it| it.sent_bytes).max().unwrap_or(0)
 }
 
 /// The machines on which no member serves or drains. One that has joined again with an empty disk has two members.
@@ -199,7 +204,7 @@ impl Node for MonitoredNode {
         let nodes = self.cluster.as_ref().and_then(|cluster| cluster.view.borrow().clone());
         let nodes = nodes.map_or(1, |view| view.nodes.values().filter(|node| node.state != NodeState::Lost).count());
         let is_quarantined = self.cluster.as_ref().is_some_and(|it| it.is_quarantined());
-        let interfaces = std::fs::read_to_string("/proc/net/dev").unwrap_or_default();
+        let interfaces = procfs::net::dev_status().unwrap_or_default();
         // The move of a store would make the group scale out again. What is not a number is not published.
         let load = |value| if self.server.is_draining() { f64::NAN } else { value };
         MetricSample {
@@ -224,6 +229,7 @@ mod tests {
     fn throughput_is_what_the_busiest_interface_sends() {
         let table = "Inter-|   Receive |  Transmit\n face |bytes packets\n    lo: 900 1 0 0 0 0 0 0 900 1 0 0 0 0 0 0\n  \
             ens5:800 1 0 0 0 0 0 0 353 1 0 0 0 0 0 0\n  ens6: 5 1 0 0 0 0 0 0 7 1 0 0 0 0 0 0\n";
-        assert_eq!((sent_by_interface(table), sent_by_interface("")), (353, 0));
+        let table: procfs::net::InterfaceDeviceStatus = procfs::FromRead::from_read(table.as_bytes()).unwrap();
+        assert_eq!((sent_by_interface(&table.0), sent_by_interface(&HashMap::new())), (353, 0));
     }
 }

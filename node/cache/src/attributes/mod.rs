@@ -19,7 +19,10 @@ use std::{
 
 use forebay_coherence::Expiry;
 use forebay_meta::state::FileKey;
-use forebay_vfs::{Credentials, FileAttributes, FileKind, ObjectId, SourceError, SourceFsid, SourceHandle, remote::{AttributeSource, Health, LookupOptions, LookupResult, LookupTarget, ObjectInfo}};
+use forebay_vfs::{
+    Credentials, FileAttributes, FileKind, ObjectId, SourceError, SourceFsid, SourceHandle,
+    remote::{AttributeSource, Health, LookupOptions, LookupResult, LookupTarget, ObjectInfo, SourceCalls as _},
+};
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 

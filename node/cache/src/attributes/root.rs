@@ -8,7 +8,10 @@ use std::{
 };
 
 use forebay_telemetry::trace;
-use forebay_vfs::{Credentials, FileKind, SourceError, remote::Health};
+use forebay_vfs::{
+    Credentials, FileKind, SourceError,
+    remote::{Health, SourceCalls as _},
+};
 use parking_lot::RwLock;
 
 use super::AttributeCache;

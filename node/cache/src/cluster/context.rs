@@ -1,6 +1,12 @@
 //! What the cache of a cluster's node needs from the other nodes.
 
-use std::{sync::{Arc, atomic::{AtomicU64, Ordering}}, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use forebay_coherence::coherence::Coherence;
 use forebay_meta::state::NodeId;

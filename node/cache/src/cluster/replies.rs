@@ -8,7 +8,6 @@ use forebay_coherence::{
 use forebay_meta::state::NodeId;
 use forebay_vfs::remote::{AttributeSource, Data, LookupResult, LookupTarget, ObjectInfo, OwnerGrant};
 
-
 /// A grant from a file owner, with the request that it answers.
 #[derive(Debug)]
 struct ReceivedGrant {

@@ -15,11 +15,23 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use forebay_coherence::{SourceVersion, coherence::{Coherence, PendingGrant, Route}, intent::WriteIntent, messages::{FileRequest, LookupReply, Response, TARGETS_MAX}, shared_intent::SharedIntents};
+use forebay_coherence::{
+    SourceVersion,
+    coherence::{Coherence, PendingGrant, Route},
+    messages::{FileRequest, LookupReply, Response, TARGETS_MAX},
+    shared_intent::SharedIntents,
+};
 use forebay_meta::state::{FileKey, NodeId};
-use forebay_vfs::{FileAttributes, NewObject, ObjectId, SeekWhat, SetAttributes, SourceError, SpaceAttributes, XattrSet, acl::{Acl, AclModel}, referral::Referral, remote::{AttributeSource, Committed, CreateResult, DataRead, DirectoryChange, Health, LookupOptions, LookupResult, LookupTarget, ObjectInfo, OpenPin, Page, PageEntry, Purpose, RemoteSource, RequestContext, SourceLoad, WccData, Written, relink::{Relink, Relinked}}};
+use forebay_vfs::{
+    FileAttributes, ObjectId, SourceError,
+    acl::AclModel,
+    remote::{
+        Answer, AttributeSource, Change, Changed, DataRead, Health, LookupOptions, LookupResult, LookupTarget,
+        ObjectInfo, OpenPin, Page, PageEntry, Purpose, Query, RemoteSource, RequestContext, SourceCalls as _,
+        SourceLoad,
+    },
+};
 
-use self::intents::end_all;
 use super::{
     replies::{lookup_result, origin_of},
     search::Search,
@@ -117,12 +129,6 @@ impl ClusterSource {
         self.coherence.report(&self.name, versions).await;
     }
 
-    async fn reported(&self, info: Result<ObjectInfo>) -> Result<ObjectInfo> {
-        let info = info?;
-        self.report([(&info.id, &info.attributes)]).await;
-        Ok(info)
-    }
-
     /// Reads data of a version that the file owner knows of. Only another version needs a report.
     pub(crate) async fn fetch_version(
         &self,
@@ -138,7 +144,7 @@ impl ClusterSource {
         if self.can_expose(&LookupTarget::Object(*file)) { Ok(read) } else { Err(SourceError::Unavailable) }
     }
 
-    /// As [`RemoteSource::read_directory`], from the source itself.
+    /// As [`Query::ReadDirectory`], from the source itself.
     pub(crate) async fn read_directory_at_source(
         &self,
         ctx: &RequestContext,
@@ -210,7 +216,7 @@ impl ClusterSource {
         ctx.purpose != Purpose::Ahead && replies.iter().any(is_unavailable) && self.direct.health() == Health::Up
     }
 
-    /// As [`RemoteSource::lookup_attributes`], at the file owner. `None` means that the caller must use the source.
+    /// As [`Query::Lookup`], at the file owner. `None` means that the caller must use the source.
     async fn lookup_at_owner(
         &self,
         ctx: &RequestContext,
@@ -230,7 +236,7 @@ impl ClusterSource {
         None
     }
 
-    /// As [`RemoteSource::lookup_attributes_many`], at the source itself. While this node mutates an object it does not
+    /// As [`Query::LookupMany`], at the source itself. While this node mutates an object it does not
     /// ask the file owner, which may know of other nodes' mutations too.
     pub(crate) async fn lookup_at_source(
         &self,
@@ -306,36 +312,8 @@ impl ClusterSource {
             self.coherence.wait_to_retry().await;
         }
     }
-}
 
-#[async_trait]
-impl RemoteSource for ClusterSource {
-    fn health(&self) -> Health {
-        self.direct.health()
-    }
-
-    fn load(&self) -> SourceLoad {
-        self.direct.load()
-    }
-
-    fn sustained_rate(&self) -> Option<f64> {
-        self.direct.sustained_rate()
-    }
-
-    fn has_xattrs(&self) -> bool {
-        self.direct.has_xattrs()
-    }
-
-    async fn root(&self, ctx: &RequestContext) -> Result<ObjectInfo> {
-        self.reported(self.direct.root(ctx).await).await
-    }
-
-    async fn lookup_attributes(
-        &self,
-        ctx: &RequestContext,
-        target: &LookupTarget,
-        opts: LookupOptions,
-    ) -> Result<LookupResult> {
+    async fn lookup(&self, ctx: &RequestContext, target: &LookupTarget, opts: LookupOptions) -> Result<LookupResult> {
         match self.lookup_at_owner(ctx, target, opts).await {
             Some(result) => result,
             None => {
@@ -345,7 +323,7 @@ impl RemoteSource for ClusterSource {
         }
     }
 
-    async fn lookup_attributes_many(
+    async fn lookup_many(
         &self,
         ctx: &RequestContext,
         targets: &[LookupTarget],
@@ -383,189 +361,7 @@ impl RemoteSource for ClusterSource {
         Ok(ordered.into_iter().map(|result| result.unwrap_or(Err(SourceError::Unavailable))).collect())
     }
 
-    fn data_holders(&self, file: &ObjectId, offset: u64) -> Vec<NodeId> {
-        self.coherence.data_holders(self.key(file), offset)
-    }
-
-    fn shared_key(&self, object: &ObjectId) -> Option<FileKey> {
-        Some(self.key(object))
-    }
-
-    async fn parent(&self, ctx: &RequestContext, dir: &ObjectId) -> Result<ObjectInfo> {
-        self.reported(self.direct.parent(ctx, dir).await).await
-    }
-
-    async fn read(&self, ctx: &RequestContext, file: &ObjectId, offset: u64, count: u32) -> Result<DataRead> {
-        let read = self.direct.read(ctx, file, offset, count).await;
-        if let Ok(read) = &read {
-            self.report([(file, &read.attributes)]).await;
-        }
-        if self.can_expose(&LookupTarget::Object(*file)) { read } else { Err(SourceError::Unavailable) }
-    }
-
-    async fn keep_open(&self, ctx: &RequestContext, file: &ObjectId) -> Result<Option<Box<dyn OpenPin>>> {
-        self.direct.keep_open(ctx, file).await
-    }
-
-    fn before_unlink(&self, file: &ObjectId) {
-        self.direct.before_unlink(file);
-    }
-
-    async fn open_to_write(&self, ctx: &RequestContext, file: &ObjectId) -> Result<()> {
-        self.direct.open_to_write(ctx, file).await
-    }
-
-    async fn write(
-        &self,
-        ctx: &RequestContext,
-        file: &ObjectId,
-        offset: u64,
-        data: Bytes,
-        stable: bool,
-    ) -> Result<Written> {
-        let key = self.key(file);
-        let mutation = self.direct.write(ctx, file, offset, data, stable);
-        let after = |reply: &Written| reply.changed.attributes.clone();
-        match self.coherence.route(key) {
-            // Sharing the write intent saves two round trips to the file owner for each WRITE.
-            Route::At(_) => self.writes.change(key, || self.intent(file, Vec::new()), mutation, after).await,
-            Route::Mine | Route::Nobody => self.mutate(file, mutation, |reply| Some(after(reply))).await,
-        }
-    }
-
-    async fn commit(&self, ctx: &RequestContext, file: &ObjectId) -> Result<Committed> {
-        let committed = self.direct.commit(ctx, file).await;
-        // COMMIT usually precedes a close, after which other clients read the file, so the shared intent ends now.
-        let key = self.key(file);
-        self.writes.finish(key);
-        // The file owner caches the attributes.
-        if let (Ok(committed), Route::Mine) = (&committed, self.coherence.route(key)) {
-            self.report([(file, &committed.attributes)]).await;
-        }
-        committed
-    }
-
-    async fn set_attributes(&self, ctx: &RequestContext, file: &ObjectId, set: &SetAttributes) -> Result<WccData> {
-        let mutation = self.direct.set_attributes(ctx, file, set);
-        match crate::inheritance::leaves_data(set) {
-            true => self.mutate_attributes(file, mutation).await,
-            false => self.mutate(file, mutation, |reply| Some(reply.attributes.clone())).await,
-        }
-    }
-
-    async fn create(
-        &self,
-        ctx: &RequestContext,
-        dir: &ObjectId,
-        name: &[u8],
-        exclusive: bool,
-        set: &SetAttributes,
-    ) -> Result<CreateResult> {
-        let created = self.mutate_name(dir, name, self.direct.create(ctx, dir, name, exclusive, set)).await?;
-        if !created.created {
-            self.report([(&created.object.id, &created.object.attributes)]).await;
-        }
-        Ok(created)
-    }
-
-    async fn make(
-        &self,
-        ctx: &RequestContext,
-        dir: &ObjectId,
-        name: &[u8],
-        object: &NewObject,
-        set: &SetAttributes,
-    ) -> Result<CreateResult> {
-        self.mutate_name(dir, name, self.direct.make(ctx, dir, name, object, set)).await
-    }
-
-    async fn link(
-        &self,
-        ctx: &RequestContext,
-        file: &ObjectId,
-        dir: &ObjectId,
-        name: &[u8],
-    ) -> Result<DirectoryChange> {
-        let intents = self.coherence.retry_on_ring_change(|| self.link_intents(file, dir, name)).await?;
-        let reply = self.direct.link(ctx, file, dir, name).await;
-        end_all(intents).await;
-        reply
-    }
-
-    async fn remove(&self, ctx: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange> {
-        let intents = self.coherence.retry_on_ring_change(|| self.remove_intents(ctx, dir, name)).await?;
-        let reply = self.direct.remove(ctx, dir, name).await;
-        end_all(intents).await;
-        reply
-    }
-
-    async fn rename(
-        &self,
-        ctx: &RequestContext,
-        from: (&ObjectId, &[u8]),
-        to: (&ObjectId, &[u8]),
-    ) -> Result<(DirectoryChange, DirectoryChange)> {
-        let intents = self.coherence.retry_on_ring_change(|| self.rename_intents(ctx, from, to)).await?;
-        let reply = self.direct.rename(ctx, from, to).await;
-        end_all(intents).await;
-        reply
-    }
-
-    async fn remove_existing(&self, ctx: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange> {
-        let intents = self.coherence.retry_on_ring_change(|| self.remove_intents(ctx, dir, name)).await?;
-        let reply = self.direct.remove_existing(ctx, dir, name).await;
-        end_all(intents).await;
-        reply
-    }
-
-    async fn rename_existing(
-        &self,
-        ctx: &RequestContext,
-        object: &ObjectId,
-        from: (&ObjectId, &[u8]),
-        to: (&ObjectId, &[u8]),
-    ) -> Result<(DirectoryChange, DirectoryChange)> {
-        let intents = self.coherence.retry_on_ring_change(|| self.rename_intents(ctx, from, to)).await?;
-        let reply = self.direct.rename_existing(ctx, object, from, to).await;
-        end_all(intents).await;
-        reply
-    }
-
-    async fn relink(&self, ctx: &RequestContext, file: &ObjectId, how: Relink<'_>) -> Result<Relinked> {
-        let intents = match how {
-            Relink::Link { to } => self.coherence.retry_on_ring_change(|| self.link_intents(file, to.0, to.1)).await?,
-            Relink::Remove { from, .. } => {
-                self.coherence.retry_on_ring_change(|| self.remove_intents(ctx, from.0, from.1)).await?
-            }
-            Relink::Rename { from, to, .. } => {
-                self.coherence.retry_on_ring_change(|| self.rename_intents(ctx, from, to)).await?
-            }
-        };
-        let reply = self.direct.relink(ctx, file, how).await;
-        let wcc = reply.as_ref().ok().and_then(|reply| reply.file.as_ref());
-        let end = |intent: WriteIntent| async move {
-            match wcc.filter(|_| intent.object() == file) {
-                Some(wcc) if intent.may_end_later() => drop(tokio::spawn(self.release_unchanged(intent, wcc))),
-                Some(wcc) => self.release_unchanged(intent, wcc).await,
-                None => intent.end().await,
-            }
-        };
-        futures_util::future::join_all(intents.into_iter().map(end)).await;
-        reply
-    }
-
-    async fn read_link(&self, ctx: &RequestContext, link: &ObjectId) -> Result<Bytes> {
-        self.direct.read_link(ctx, link).await
-    }
-
-    async fn read_directory(
-        &self,
-        ctx: &RequestContext,
-        dir: &ObjectId,
-        cookie: u64,
-        verifier: u64,
-        bytes: u32,
-    ) -> Result<Page> {
+    async fn list(&self, ctx: &RequestContext, dir: &ObjectId, cookie: u64, verifier: u64, bytes: u32) -> Result<Page> {
         let key = self.key(dir);
         let pending = match self.coherence.route(key) {
             Route::At(node) => self.coherence.begin_request(key).map(|pending| (node, pending)),
@@ -599,48 +395,70 @@ impl RemoteSource for ClusterSource {
         }
         self.read_directory_at_source(ctx, dir, cookie, verifier, bytes).await
     }
+}
 
-    async fn space(&self, ctx: &RequestContext, object: &ObjectId) -> Result<SpaceAttributes> {
-        self.direct.space(ctx, object).await
+#[async_trait]
+impl RemoteSource for ClusterSource {
+    fn health(&self) -> Health {
+        self.direct.health()
     }
 
-    async fn seek(&self, ctx: &RequestContext, file: &ObjectId, offset: u64, what: SeekWhat) -> Result<Option<u64>> {
-        self.direct.seek(ctx, file, offset, what).await
+    fn load(&self) -> SourceLoad {
+        self.direct.load()
     }
 
-    async fn allocate(
-        &self,
-        ctx: &RequestContext,
-        file: &ObjectId,
-        offset: u64,
-        length: u64,
-        punch: bool,
-    ) -> Result<WccData> {
-        let mutation = self.direct.allocate(ctx, file, offset, length, punch);
-        self.mutate(file, mutation, |reply| Some(reply.attributes.clone())).await
+    fn sustained_rate(&self) -> Option<f64> {
+        self.direct.sustained_rate()
     }
 
-    async fn xattr_get(&self, ctx: &RequestContext, file: &ObjectId, name: &[u8]) -> Result<Bytes> {
-        self.direct.xattr_get(ctx, file, name).await
+    fn has_xattrs(&self) -> bool {
+        self.direct.has_xattrs()
     }
 
-    async fn xattr_list(&self, ctx: &RequestContext, file: &ObjectId) -> Result<Vec<Bytes>> {
-        self.direct.xattr_list(ctx, file).await
+    async fn query(&self, ctx: &RequestContext, query: &Query) -> Result<Answer> {
+        match query {
+            Query::Lookup(target, opts) => self.lookup(ctx, target, *opts).await.map(Answer::Lookup),
+            Query::LookupMany(targets, opts) => {
+                Box::pin(self.lookup_many(ctx, targets, *opts)).await.map(Answer::Lookups)
+            }
+            Query::ReadDirectory { dir, cookie, verifier, bytes } => {
+                self.list(ctx, dir, *cookie, *verifier, *bytes).await.map(Answer::Page)
+            }
+            Query::Read { file, .. } => {
+                let answer = self.direct.query(ctx, query).await;
+                if let Ok(Answer::Read(read)) = &answer {
+                    self.report([(file, &read.attributes)]).await;
+                }
+                if self.can_expose(&LookupTarget::Object(*file)) { answer } else { Err(SourceError::Unavailable) }
+            }
+            _ => {
+                let answer = self.direct.query(ctx, query).await?;
+                if let Answer::Object(info) = &answer {
+                    self.report([(&info.id, &info.attributes)]).await;
+                }
+                Ok(answer)
+            }
+        }
     }
 
-    async fn xattr_set(
-        &self,
-        ctx: &RequestContext,
-        file: &ObjectId,
-        name: &[u8],
-        value: &Bytes,
-        how: XattrSet,
-    ) -> Result<WccData> {
-        self.mutate_attributes(file, self.direct.xattr_set(ctx, file, name, value, how)).await
+    async fn mutate(&self, ctx: &RequestContext, change: Change<'_>) -> Result<Changed> {
+        self.mutate_under_intents(ctx, change).await
     }
 
-    async fn xattr_remove(&self, ctx: &RequestContext, file: &ObjectId, name: &[u8]) -> Result<WccData> {
-        self.mutate_attributes(file, self.direct.xattr_remove(ctx, file, name)).await
+    fn data_holders(&self, file: &ObjectId, offset: u64) -> Vec<NodeId> {
+        self.coherence.data_holders(self.key(file), offset)
+    }
+
+    fn shared_key(&self, object: &ObjectId) -> Option<FileKey> {
+        Some(self.key(object))
+    }
+
+    async fn keep_open(&self, ctx: &RequestContext, file: &ObjectId) -> Result<Option<Box<dyn OpenPin>>> {
+        self.direct.keep_open(ctx, file).await
+    }
+
+    fn before_unlink(&self, file: &ObjectId) {
+        self.direct.before_unlink(file);
     }
 
     fn acl_model(&self) -> Option<AclModel> {
@@ -651,40 +469,8 @@ impl RemoteSource for ClusterSource {
         self.direct.determine_acl_model().await
     }
 
-    async fn acl(&self, ctx: &RequestContext, object: &ObjectId) -> Result<Acl> {
-        self.direct.acl(ctx, object).await
-    }
-
-    async fn set_acl(&self, ctx: &RequestContext, object: &ObjectId, acl: &Acl) -> Result<WccData> {
-        self.mutate_attributes(object, self.direct.set_acl(ctx, object, acl)).await
-    }
-
-    async fn clone_range(
-        &self,
-        ctx: &RequestContext,
-        from: (&ObjectId, u64),
-        to: (&ObjectId, u64),
-        length: u64,
-    ) -> Result<WccData> {
-        self.mutate(to.0, self.direct.clone_range(ctx, from, to, length), |reply| Some(reply.attributes.clone())).await
-    }
-
     fn can_copy(&self, to: &ObjectId) -> bool {
         self.direct.can_copy(to)
-    }
-
-    async fn copy(
-        &self,
-        ctx: &RequestContext,
-        from: (&ObjectId, &FileAttributes, u64),
-        to: (&ObjectId, u64),
-        length: u64,
-    ) -> Result<Written> {
-        self.mutate(to.0, self.direct.copy(ctx, from, to, length), |reply| Some(reply.changed.attributes.clone())).await
-    }
-
-    async fn referral(&self, ctx: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<Referral> {
-        self.direct.referral(ctx, dir, name).await
     }
 
     async fn close(&self) {

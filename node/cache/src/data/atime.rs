@@ -13,7 +13,7 @@ use std::{
     time::Instant,
 };
 
-use forebay_vfs::{Credentials, FileAttributes, FileKind, Time};
+use forebay_vfs::{Credentials, FileAttributes, FileKind, Time, remote::SourceCalls as _};
 use quick_cache::sync::Cache;
 
 use super::DataCache;

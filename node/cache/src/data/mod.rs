@@ -24,7 +24,7 @@ use forebay_store::{
 use forebay_telemetry::trace;
 use forebay_vfs::{
     Credentials, FileAttributes, SourceError,
-    remote::{Data, Purpose, RequestContext},
+    remote::{Data, Purpose, RequestContext, SourceCalls as _},
 };
 
 use self::{

@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use forebay_vfs::{
     Credentials, DirectoryEntry, EntryObject, FileAttributes, FileKind, ObjectId, SourceError, SourceHandle,
-    remote::{LookupOptions, LookupTarget, Page, Purpose, RequestContext},
+    remote::{LookupOptions, LookupTarget, Page, Purpose, RequestContext, SourceCalls as _},
     volume::{EntrySink, ListLimits, caching::Client},
 };
 

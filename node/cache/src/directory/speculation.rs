@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Instant};
 use bytes::Bytes;
 use forebay_vfs::{
     Credentials, SourceError,
-    remote::{LookupOptions, LookupTarget, RequestContext},
+    remote::{LookupOptions, LookupTarget, RequestContext, SourceCalls as _},
 };
 
 use super::{CachedName, DirectoryCache, InvalidEntries, PAGE_BYTES, Reader};

@@ -17,7 +17,7 @@ use std::{
 use forebay_store::Fill;
 use forebay_vfs::{
     FileKind, SourceError,
-    remote::{LookupOptions, LookupResult, LookupTarget, ObjectInfo},
+    remote::{LookupOptions, LookupResult, LookupTarget, ObjectInfo, SourceCalls as _},
 };
 use futures_util::{StreamExt, stream::FuturesUnordered};
 

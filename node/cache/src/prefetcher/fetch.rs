@@ -10,7 +10,7 @@ use std::{
 use forebay_store::Fill;
 use forebay_vfs::{
     Credentials, FileKind, SourceError,
-    remote::{LookupOptions, LookupTarget},
+    remote::{LookupOptions, LookupTarget, SourceCalls as _},
 };
 use tokio::sync::OwnedSemaphorePermit;
 

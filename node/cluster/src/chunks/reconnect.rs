@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use tokio::{net::TcpStream, sync::OwnedSemaphorePermit, task::JoinSet, time::timeout};
 
 use super::{
@@ -54,7 +55,10 @@ pub(super) async fn maintain(shared: Arc<PeerShared>, link: Arc<Link>, links: Ve
     // Fail the queued requests however this task ends.
     let _down = LinkDownGuard(&link);
     let (backoff_min, backoff_max) = shared.options.pauses;
-    let mut backoff = backoff_min;
+    // Jitter, which up to doubles a delay, keeps nodes from reconnecting together.
+    let delays = ExponentialBuilder::new().without_max_times().with_jitter();
+    let delays = delays.with_min_delay(backoff_min / 2).with_max_delay(backoff_max / 2);
+    let mut backoff = delays.build();
     let mut draining = JoinSet::new();
     loop {
         let result = tokio::select! {
@@ -76,7 +80,7 @@ pub(super) async fn maintain(shared: Arc<PeerShared>, link: Arc<Link>, links: Ve
                     // replies.
                     while draining.try_join_next().is_some() {}
                     draining.spawn(drain(shared.clone(), connection));
-                    backoff = backoff_min;
+                    backoff = delays.build();
                     continue;
                 }
                 drop(connection);
@@ -88,7 +92,7 @@ pub(super) async fn maintain(shared: Arc<PeerShared>, link: Arc<Link>, links: Ve
                 // Reconnect at once, since the peer may already have restarted. Back off if the connection was
                 // short-lived.
                 if connected_at.elapsed() > BACKOFF_RESET_AFTER {
-                    backoff = backoff_min;
+                    backoff = delays.build();
                     continue;
                 }
             }
@@ -99,10 +103,9 @@ pub(super) async fn maintain(shared: Arc<PeerShared>, link: Arc<Link>, links: Ve
             }
         }
         tokio::select! {
-            () = tokio::time::sleep(jittered(backoff)) => {}
+            () = tokio::time::sleep(backoff.next().unwrap_or(backoff_max)) => {}
             () = shared.closed.cancelled() => break,
         }
-        backoff = (backoff * 2).min(backoff_max);
     }
     // The links' last updates may have overtaken each other.
     shared.gauges.update(false, &shared.latency);
@@ -145,10 +148,4 @@ fn report_disconnect(shared: &PeerShared, error: &client_connection::ClientError
     if let Some(reason) = error.refusal() {
         shared.metrics.refuse(reason);
     }
-}
-
-/// A random duration between half and all of `backoff`, so that nodes do not reconnect simultaneously.
-fn jittered(backoff: Duration) -> Duration {
-    let jitter = (uuid::Uuid::new_v4().as_u128() % 512) as u32;
-    backoff / 2 + backoff * jitter / 1024
 }

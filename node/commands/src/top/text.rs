@@ -2,7 +2,7 @@
 //! terminal's size is `is_wide`.
 
 use forebay_admin::{
-    doctor::Severity,
+    doctor::{Severity, diagnose::bytes},
     live::view::{BudgetView, EventView, ExportView, LiveView, NodeRow, NodeView, SourceView, StoreView},
 };
 use forebay_cache::tiers::Tiers;
@@ -12,6 +12,8 @@ use ratatui::{
     text::{Line, Span},
 };
 
+use crate::{status::duration, table};
+
 /// A table; columns whose head begins with a space are right-aligned.
 struct Table {
     head: Vec<&'static str>,
@@ -20,36 +22,11 @@ struct Table {
 
 impl Table {
     fn lines(self) -> Vec<Line<'static>> {
-        let width = |column: usize| {
-            let cells = self.rows.iter().filter_map(|(row, _)| row.get(column)).map(|cell| cell.chars().count());
-            cells.chain([self.head[column].trim().len()]).max().unwrap_or(0)
-        };
-        let widths: Vec<usize> = (0..self.head.len()).map(width).collect();
-        let line = |cells: Vec<&str>| {
-            let aligned = cells.iter().zip(&self.head).zip(&widths).map(|((cell, head), width)| {
-                if head.starts_with(' ') { format!("{cell:>width$}") } else { format!("{cell:<width$}") }
-            });
-            aligned.collect::<Vec<_>>().join("  ").trim_end().to_owned()
-        };
-        let head = Line::from(line(self.head.iter().map(|head| head.trim()).collect())).dim();
-        let rows = self
-            .rows
-            .iter()
-            .map(|(row, style)| Line::from(line(row.iter().map(String::as_str).collect())).style(*style));
-        std::iter::once(head).chain(rows).collect()
+        let (rows, styles): (Vec<_>, Vec<_>) = self.rows.into_iter().unzip();
+        let styles = [Style::new().dim()].into_iter().chain(styles);
+        let text = table::render(&self.head, rows.into_iter());
+        text.lines().zip(styles).map(|(line, style)| Line::from(line.to_owned()).style(style)).collect()
     }
-}
-
-/// Formats a byte count with three significant digits.
-fn bytes(count: f64) -> String {
-    let (mut value, mut units) = (count, ["B", "KiB", "MiB", "GiB", "TiB", "PiB"].into_iter());
-    while value >= 999.5 && units.len() > 1 {
-        value /= 1024.0;
-        units.next();
-    }
-    let digits = if value < 9.995 { 2 } else { usize::from(value < 99.95) };
-    let unit = units.next().unwrap_or_default();
-    if unit == "B" { format!("{value:.0} B") } else { format!("{value:.digits$} {unit}") }
 }
 
 fn rate(bytes_per_second: u64) -> String {
@@ -75,11 +52,7 @@ fn percent(share: Option<f64>) -> String {
 }
 
 fn ago(age_ms: u64) -> String {
-    match age_ms / 1000 {
-        seconds @ 0..=119 => format!("{seconds} s"),
-        seconds @ 120..=7199 => format!("{} min", seconds / 60),
-        seconds => format!("{} h", seconds / 3600),
-    }
+    duration(age_ms / 1000)
 }
 
 fn colour(severity: Severity) -> Style {
@@ -364,9 +337,9 @@ pub mod tests {
         for line in [
             "farm  2 nodes serving  leader: node 2  ring epoch 7  reported by node 1",
             "node 3 does not respond: connection refused",
-            "1.95 GiB/s read  99.0 % from cache  122.5 k ops/s  208 clients  0 relayed/s  0 connections",
+            "2.0 GiB/s read  99.0 % from cache  122.5 k ops/s  208 clients  0 relayed/s  0 connections",
             "   3  silent   voter   34 %",
-            "/tools  up      2.86 MiB/s  977 KiB/s  931 GiB  -1.91 MiB/s   138.9 h  nfs://filer/tools",
+            "/tools  up       2.9 MiB/s  976.6 KiB/s  931.3 GiB  -1.9 MiB/s   138.9 h  nfs://filer/tools",
             "812.2 ms  READ       OK      3 min  render-17 10.0.3.17  /tools     2",
             "5 s        node 3 is lost",
         ] {
@@ -382,8 +355,6 @@ pub mod tests {
     fn numbers_are_abbreviated() {
         let counts = [0.4, 9_999.0, 10_000.0, 1_234_567.0].map(count);
         assert_eq!(counts, ["0", "9999", "10.0 k", "1.2 M"]);
-        let sizes = [0.0, 999.0, 1000.0, 1024.0, 10_230.0, 102_400.0, 1e18].map(bytes);
-        assert_eq!(sizes, ["0 B", "999 B", "0.98 KiB", "1.00 KiB", "9.99 KiB", "100 KiB", "888 PiB"]);
         assert_eq!([1_999, 119_999, 120_000, 7_200_000].map(ago), ["1 s", "119 s", "2 min", "2 h"]);
     }
 }

@@ -19,7 +19,7 @@ use forebay_sources::{
 use forebay_vfs::{
     Credentials, FileKind, ObjectId, SetAttributes, SourceError,
     acl::AclModel,
-    remote::{Health, LookupOptions, LookupTarget, ObjectInfo, RemoteSource, RequestContext},
+    remote::{Health, LookupOptions, LookupTarget, ObjectInfo, RemoteSource, RequestContext, SourceCalls as _},
 };
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rustls::ClientConfig;

@@ -67,14 +67,41 @@ pub struct NetworkSource {
     pub counters: Arc<SourceCounters>,
     /// The cache in front of the source.
     pub cached: Arc<CachedSource>,
-    settings: Mutex<ExportSettings>,
-    /// Where the source is now. A referral in its path changes that.
-    address: Mutex<SourceConfig>,
+    route: Arc<Route>,
     /// The export was discovered or is the target of a referral.
     is_derived: bool,
     root_check: Arc<RootCheck>,
     added: Instant,
     pub(crate) outage: Arc<Outage>,
+}
+
+/// How an export's source is reached.
+#[derive(Debug)]
+struct Route {
+    settings: Mutex<ExportSettings>,
+    /// Where the source is now. A referral in its path changes that.
+    address: Mutex<SourceConfig>,
+}
+
+impl Route {
+    /// Connects to the target of a referral in the source's path.
+    fn redirect(
+        &self,
+        connections: &Connections,
+        counters: &Arc<SourceCounters>,
+        referral: &Referral,
+    ) -> Option<Arc<dyn RemoteSource>> {
+        let settings = self.settings.lock().clone();
+        tracing::info!(export = settings.name, host = referral.host, path = ?referral.path, "following a referral");
+        let address = SourceConfig::Nfs4(Server {
+            host: referral.host.clone(),
+            port: referral.port,
+            path: referral.path.clone(),
+        });
+        let source = connections.source(&settings, &address, counters)?;
+        *self.address.lock() = address;
+        Some(source)
+    }
 }
 
 /// The option `fail_after` of an export, and the state of its source.
@@ -114,19 +141,9 @@ impl NetworkSource {
         }
     }
 
-    /// Connects to the target of a referral in the source's path.
-    fn redirect(&self, connections: &Connections, referral: &Referral) -> Option<Arc<dyn RemoteSource>> {
-        tracing::info!(export = self.export, host = referral.host, path = ?referral.path, "following a referral");
-        let server = Server { host: referral.host.clone(), port: referral.port, path: referral.path.clone() };
-        let address = SourceConfig::Nfs4(server);
-        let source = connections.source(&self.settings.lock(), &address, &self.counters)?;
-        *self.address.lock() = address;
-        Some(source)
-    }
-
     /// The mode and the configured balance of a budget that limits the rate, and whether it belongs to the cluster.
     pub fn limiting_budget(&self) -> Option<(BudgetMode, Option<u64>, bool)> {
-        let options = &self.settings.lock().remote;
+        let options = &self.route.settings.lock().remote;
         options.budget.baseline().is_finite().then_some((
             options.budget,
             options.budget_balance,
@@ -257,7 +274,11 @@ impl RemoteSources {
         let remote = self.connections.source(export, &export.source, &counters)?;
         let options = &export.remote;
         let budget = Budget::new(options.budget, options.budget_balance, 0.0);
-        let metered = MeteredSource::new(remote, budget, &export.url);
+        let route =
+            Arc::new(Route { settings: Mutex::new(export.clone()), address: Mutex::new(export.source.clone()) });
+        let (followed, connections, counted) = (route.clone(), self.connections.clone(), counters.clone());
+        let redirect = move |referral: &Referral| followed.redirect(&connections, &counted, referral);
+        let metered = MeteredSource::new(remote, budget, &export.url, Some(Box::new(redirect)));
         let cached = self.cached_options(options, is_derived);
         let seed = uuid::Uuid::new_v4().as_u64_pair().0;
         let name = (export.name.as_str(), export.url.as_str());
@@ -278,15 +299,12 @@ impl RemoteSources {
             metered,
             counters,
             cached,
-            settings: Mutex::new(export.clone()),
-            address: Mutex::new(export.source.clone()),
+            route,
             is_derived,
             root_check: Arc::default(),
             added: Instant::now(),
         });
         source.apply(options);
-        let (weak, connections) = (Arc::downgrade(&source), self.connections.clone());
-        source.metered.follow_referrals(move |referral| weak.upgrade()?.redirect(&connections, referral));
         self.locate(&source);
         if !is_derived {
             let checking = source.root_check.clone().run(Arc::downgrade(&source.metered));
@@ -307,7 +325,7 @@ impl RemoteSources {
     pub(crate) fn update(&self, export: &ExportSettings) {
         let (Some(source), Some(cache)) = (self.source(&export.name), &self.cache) else { return };
         let now = &export.remote;
-        let before = std::mem::replace(&mut *source.settings.lock(), export.clone()).remote;
+        let before = std::mem::replace(&mut *source.route.settings.lock(), export.clone()).remote;
         source.cached.reconfigure(self.cached_options(now, source.is_derived));
         source.apply(now);
         if before.quota != now.quota {
@@ -316,7 +334,7 @@ impl RemoteSources {
         if (before.budget, before.budget_balance) != (now.budget, now.budget_balance) {
             source.metered.set_budget(now.budget, now.budget_balance);
         }
-        let address = source.address.lock().clone();
+        let address = source.route.address.lock().clone();
         if connection_options(&before) != connection_options(now)
             && let Some(remote) = self.connections.source(export, &address, &source.counters)
             && source.metered.replace_connection(remote)
@@ -362,14 +380,14 @@ impl RemoteSources {
     /// Adjusts the metadata limit of the exports without `metadata=` to their use.
     pub(crate) fn rebalance_metadata(&self) {
         let mut pooled = self.sources();
-        pooled.retain(|source| source.settings.lock().remote.metadata.is_none());
+        pooled.retain(|source| source.route.settings.lock().remote.metadata.is_none());
         let limit =
             metadata_pool::limit(pooled.iter().map(|source| source.cached.metadata_in_use()).collect(), self.pool.0);
         let current = self.pool.1.load(Ordering::Relaxed);
         if limit.abs_diff(current) > current / 8 {
             self.pool.1.store(limit, Ordering::Relaxed);
             for source in pooled {
-                source.cached.reconfigure(self.cached_options(&source.settings.lock().remote, source.is_derived));
+                source.cached.reconfigure(self.cached_options(&source.route.settings.lock().remote, source.is_derived));
             }
         }
     }
@@ -513,8 +531,8 @@ impl RemoteSources {
     /// have led, and with their TLS configuration.
     pub(crate) fn reachable(&self) -> Vec<(ExportSettings, Option<Arc<rustls::ClientConfig>>)> {
         let settings = |source: Arc<NetworkSource>| {
-            let mut export = source.settings.lock().clone();
-            export.source = source.address.lock().clone();
+            let mut export = source.route.settings.lock().clone();
+            export.source = source.route.address.lock().clone();
             let tls = self.connections.tls(&export.remote)?;
             (source.counters.is_up() && accepts_connections(&export)).then_some((export, tls))
         };
@@ -524,15 +542,15 @@ impl RemoteSources {
     /// Fences `node`, or else a standalone node's predecessor, at the source of an export.
     pub async fn fence_at(&self, export: &str, node: Option<NodeId>) -> Result<(), SourceError> {
         let Some(source) = self.source(export) else { return Ok(()) };
-        if !matches!(*source.address.lock(), SourceConfig::Nfs4(_)) {
+        if !matches!(*source.route.address.lock(), SourceConfig::Nfs4(_)) {
             return Ok(());
         }
         // A referral may have led the failed node to another server.
         if source.metered.ensure_located().await == Err(SourceError::Unavailable) {
             return Err(SourceError::Unavailable);
         }
-        let SourceConfig::Nfs4(server) = source.address.lock().clone() else { return Ok(()) };
-        let options = source.settings.lock().remote.clone();
+        let SourceConfig::Nfs4(server) = source.route.address.lock().clone() else { return Ok(()) };
+        let options = source.route.settings.lock().remote.clone();
         let fence = |scope| self.connections.fence(&server, scope, &options, node, &source.counters);
         // Only a process that has started at cluster version 1 has a session for each export.
         let member = self.connections.client.metadata.as_ref().zip(node);

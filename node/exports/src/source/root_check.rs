@@ -8,7 +8,7 @@ use std::{
 use forebay_sources::metered::{MeteredSource, unattended};
 use forebay_vfs::{
     SourceError,
-    remote::{RemoteSource as _, RequestContext},
+    remote::{RequestContext, SourceCalls as _},
 };
 use parking_lot::Mutex;
 use tokio::sync::Notify;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use forebay_proto::limits::IO_MAX;
 use forebay_vfs::{
     FileKind, NewObject, ObjectId, SetAttributes, SourceError,
-    remote::{LookupOptions, LookupTarget, ObjectInfo, RemoteSource, RequestContext},
+    remote::{LookupOptions, LookupTarget, ObjectInfo, RemoteSource, RequestContext, SourceCalls as _},
 };
 use tokio::sync::mpsc;
 

@@ -15,6 +15,7 @@ use std::{
 };
 
 use async_trait::async_trait;
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use forebay_cluster::{
     control::{CallError, ThisNode, Topic},
     peer_set::PeerSet,
@@ -284,7 +285,9 @@ impl Fencing {
 
     async fn settle_node(&self, export: &str, node: NodeId) {
         let began = Instant::now();
-        for attempt in 0.. {
+        // Survivors that fence the same node disturb each other, so they retry at different times.
+        let delays = ExponentialBuilder::new().with_min_delay(RETRY / 2).with_max_delay(RETRY * 4).with_jitter();
+        for delay in delays.without_max_times().build() {
             while let Some(failure_age) = self.age_if_back(node) {
                 let reply = self.call(node, export, Selection::Expired, None).await;
                 match Verdict::of(&reply, failure_age, began.elapsed()) {
@@ -298,9 +301,7 @@ impl Fencing {
             {
                 return tracing::debug!(export, node = node.0, "fencing of a failed node finished");
             }
-            // Survivors that fence the same node disturb each other, so they retry at different times.
-            let jitter = u32::from(uuid::Uuid::new_v4().as_bytes()[0]);
-            sleep(RETRY * (1 << attempt.min(3)) * (256 + jitter) / 512).await;
+            sleep(delay).await;
         }
     }
 

@@ -8,7 +8,7 @@ use forebay_proto::nfs4::Status;
 /// or that may have buffered writes, has the whole lease.
 const UNRESPONSIVE_DIVISOR: u32 = 4;
 /// Time passes this many times more slowly for a holder whose calls and replies the node does not read. With 500 writers
-/// on 1 Gbit/s, each gets a megabyte through in 4 s, and a holder may have buffered 64 MiB.
+/// on 1 Gbit/s, each gets a megabyte through in 4 s, and a return waits behind its holder's writes.
 const HELD_BACK_DIVISOR: u32 = 10;
 /// How long a client must deny having an adopted read delegation, whose grant cannot be on its way any more. Linux also
 /// denies one that it is returning, but then claims its opens first, or flushes its writes.

@@ -51,24 +51,24 @@ async fn expired_client_retains_state_without_conflict(through: Mode) {
 
 #[apply(in_each_mode_in_virtual_time)]
 async fn conflicting_request_revokes_state_of_expired_client(through: Mode) {
-    type Conflict = (&'static str, fn() -> Vec<Op>);
+    type Conflict = (&'static str, Status, fn() -> Vec<Op>);
     let conflicts: [Conflict; 5] = [
-        ("open", || at_then("data", [open("o", "file", WRITE, 0)])),
-        ("write", || at_then("data/file", [write(Stateid::ANONYMOUS, 0, "mine now")])),
-        ("truncate", || at_then("data/file", [setattr(Stateid::ANONYMOUS, &size(0))])),
-        ("lockt", || at_then("data/file", [lockt("q", LockType::Read, 0, 1)])),
-        ("lock", || {
+        ("open", Status::ShareDenied, || at_then("data", [open("o", "file", WRITE, 0)])),
+        ("write", Status::Locked, || at_then("data/file", [write(Stateid::ANONYMOUS, 0, "mine now")])),
+        ("truncate", Status::Locked, || at_then("data/file", [setattr(Stateid::ANONYMOUS, &size(0))])),
+        ("lockt", Status::Denied, || at_then("data/file", [lockt("q", LockType::Read, 0, 1)])),
+        ("lock", Status::Denied, || {
             let now = Stateid::CURRENT;
             at_then("data", [open("o", "file", READ, 0), lock(now, "q", LockType::Read, 0, 1)])
         }),
     ];
-    for (what, ops) in conflicts {
+    for (what, refusal, ops) in conflicts {
         let lab = Lab::default().in_memory().mode(through).lease(LEASE);
         let held = lock_holder(&lab).await;
         let other = held.running.client("other").await;
         done(&held.holder, []).await;
         tokio::time::sleep(LEASE - Duration::from_millis(500)).await;
-        assert_ne!(status(&other, ops()).await, Status::Ok, "{what} during the holder's lease");
+        assert_eq!(status(&other, ops()).await, refusal, "{what} during the holder's lease");
         let_lease_expire().await;
         assert_eq!(status(&other, ops()).await, Status::Ok, "{what} after the lease");
         assert_eq!(status(&held.holder, at_then("data/file", [read(held.lock, 0, 1)])).await, Status::BadSession);

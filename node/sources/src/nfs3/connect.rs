@@ -9,7 +9,10 @@
 use std::{
     io,
     net::SocketAddr,
-    sync::{Arc, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -25,6 +28,7 @@ use forebay_proto::{
 };
 use forebay_telemetry::panics::permanent;
 use forebay_vfs::{SourceError, SourceHandle};
+use parking_lot::Mutex;
 use tokio::{
     sync::OwnedSemaphorePermit,
     task::JoinHandle,
@@ -42,9 +46,10 @@ use crate::{
     counters::{Kind, SourceCounters},
     resolve,
     rpc::{
-        backoff::{RECONNECT_DELAY_MAX, RECONNECT_DELAY_MIN, jittered},
+        backoff,
         hung_head::Watched,
         link::Link,
+        supervision::{self, Supervised as _},
         tls::{self, ConnectParams},
     },
 };
@@ -103,58 +108,31 @@ async fn leave_hung_heads(engine: Arc<Engine>) {
     engine.closed.run_until_cancelled(watched.leave_hung_heads(port, || engine.leave_head())).await;
 }
 
-/// Sleeps for `delay`, or until the source is closed.
-async fn sleep_unless_closed(engine: &Engine, delay: Duration) {
-    tokio::select! {
-        () = sleep(delay) => {}
-        () = engine.closed.cancelled() => {}
-    }
-}
-
-/// Maintains the connection at index `index`, and reconnects with backoff.
+/// Maintains the connection at index `index`.
 async fn maintain_link(engine: Arc<Engine>, index: usize) {
-    let (mut delay, mut last_error) = (RECONNECT_DELAY_MIN, String::new());
-    while engine.closed.run_until_cancelled(engine.scheduler.pool.until_wanted(index)).await.is_some() {
-        let dialled = tokio::select! {
-            dialled = dial_nfs(&engine) => dialled,
-            () = engine.closed.cancelled() => return,
-        };
-        if let Err(error) = &dialled {
-            engine.state.set_error(&error.to_string());
-        }
-        let (mut was_healthy, mut is_redundant) = (false, false);
-        match dialled {
-            Ok(link) => {
-                engine.install(index, &link);
-                is_redundant = engine.links().first().is_some_and(|first| first.peer.ip() != link.peer.ip());
-                engine.state.connected();
-                let start = Instant::now();
-                engine.scheduler.pool.until_closed(index, &link).await;
-                engine.state.disconnected();
-                was_healthy = link.has_received() || start.elapsed() > RECONNECT_DELAY_MAX;
-            }
-            // MOUNT may still succeed, and then no other message would explain why the source is unusable.
-            Err(error) if index == 0 && engine.options.encrypts.is_some() && error.to_string() != last_error => {
-                tracing::warn!(
-                    source = %engine.options.host,
-                    %error,
-                    "cannot connect to the source with TLS; retrying"
-                );
-                last_error = error.to_string();
-            }
-            Err(error) => tracing::debug!(%error, index, "cannot connect to the source"),
-        }
-        if was_healthy {
-            delay = RECONNECT_DELAY_MIN;
-            continue;
-        }
-        // The connection failed, or was closed before any reply.
-        if !is_redundant && !engine.links().iter().any(|link| link.has_received()) {
+    let (last_error, is_redundant) = (Mutex::new(String::new()), AtomicBool::new(false));
+    let dial = || async {
+        let dialled = engine.closed.run_until_cancelled(dial_nfs(&engine)).await?;
+        let link = dialled.inspect(|link| engine.install(index, link)).inspect_err(|error| {
+let error = error.to_string();
+engine.state.set_error(&error);
+// MOUNT may still succeed, and then no other message would explain why the source is unusable.
+if index == 0 && engine.options.encrypts.is_some() && std::mem::replace(&mut *last_error.lock(), error.clone()) != error {
+tracing::warn!(source = %engine.options.host, error, "cannot connect to the source with TLS; retrying");
+} else { tracing::debug!(error, index, "cannot connect to the source"); }
+}).ok();
+        let is_elsewhere =
+            link.as_ref().zip(engine.links().first()).is_some_and(|(link, first)| first.peer.ip() != link.peer.ip());
+        is_redundant.store(is_elsewhere, Ordering::Relaxed);
+        link
+    };
+    let on_failure = || {
+        if !is_redundant.load(Ordering::Relaxed) && !engine.links().iter().any(|link| link.has_received()) {
             engine.set_down(true);
         }
-        sleep_unless_closed(&engine, jittered(delay)).await;
-        delay = (delay * 2).min(RECONNECT_DELAY_MAX);
-    }
+    };
+    supervision::maintain_link((&engine.scheduler.pool, index), (&engine.state, &engine.closed), dial, on_failure)
+        .await;
 }
 
 /// Connects to the address that the other connections use, or resolves the name if there is none.
@@ -302,7 +280,7 @@ pub(super) async fn maintain_mount(engine: Arc<Engine>) {
 }
 
 async fn keep_mounted(engine: Arc<Engine>) {
-    let (mut delay, mut last_error, mut number) = (RECONNECT_DELAY_MIN, String::new(), 0);
+    let (mut delays, mut last_error, mut number) = (backoff::reconnects(), String::new(), 0);
     let (mut receiver, mut stays_listed) = (engine.root.subscribe(), false);
     let mut mnt_timeout = engine.options.call_timeout;
     while !engine.closed.is_cancelled() {
@@ -314,7 +292,7 @@ async fn keep_mounted(engine: Arc<Engine>) {
         };
         let error = match mounted {
             Ok(root) => {
-                (delay, last_error, mnt_timeout) = (RECONNECT_DELAY_MIN, String::new(), engine.options.call_timeout);
+                (delays, last_error, mnt_timeout) = (backoff::reconnects(), String::new(), engine.options.call_timeout);
                 tracing::info!(
                     source = %engine.options.host, path = %engine.path, limits = ?root.limits, "source mounted"
                 );
@@ -353,8 +331,7 @@ async fn keep_mounted(engine: Arc<Engine>) {
             );
             last_error = error;
         }
-        sleep_unless_closed(&engine, jittered(delay)).await;
-        delay = (delay * 2).min(RECONNECT_DELAY_MAX);
+        engine.closed.run_until_cancelled(backoff::wait(&mut delays)).await;
     }
 }
 
@@ -480,7 +457,7 @@ pub(super) async fn unmount(engine: &Engine) {
 /// Probes a source that is down until it responds.
 async fn probe(engine: Arc<Engine>) {
     while !engine.closed.is_cancelled() {
-        sleep_unless_closed(&engine, PROBE_INTERVAL).await;
+        engine.closed.run_until_cancelled(sleep(PROBE_INTERVAL)).await;
         if engine.is_down() && !engine.links().is_empty() {
             let request = Request::machine(&engine);
             // The engine marks the source as up on any reply.

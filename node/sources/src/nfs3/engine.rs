@@ -4,7 +4,6 @@
 //! a source's calls in flight.
 
 use std::{
-    future::Future,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering},
@@ -34,9 +33,8 @@ use super::{Nfs3Options, pre_op_attributes::AttrCache};
 use crate::{
     counters::{ConnectionState, Kind, SourceCounters},
     rpc::{
-        backoff::Backoff,
-        credential,
-        deadline::{Outage, guarded, with_deadline, with_watchdog},
+        backoff, credential,
+        deadline::{Outage, guarded},
         export_share::ExportShare,
         flow::Flow,
         lanes::Lane,
@@ -44,6 +42,7 @@ use crate::{
         link::{Callback, Link},
         pool::Pool,
         scheduler::Scheduler,
+        supervision::Supervised,
     },
 };
 
@@ -324,11 +323,6 @@ impl Engine {
         self.links().iter().for_each(|link| link.closed.cancel());
     }
 
-    /// The open connections.
-    pub fn links(&self) -> Vec<Arc<Link>> {
-        self.links.lock().iter().flatten().filter(|link| !link.closed.is_cancelled()).cloned().collect()
-    }
-
     /// The connection for a call. Waits if there is none.
     async fn link(&self, lane: Lane) -> Result<Arc<Link>, SourceError> {
         let mut link_added = self.link_added.subscribe();
@@ -342,43 +336,6 @@ impl Engine {
             tokio::select! {
                 _ = link_added.changed() => {}
                 () = self.closed.cancelled() => {}
-            }
-        }
-    }
-
-    /// Runs a read-only request. It fails after the call timeout, or sooner if the source is down.
-    pub async fn with_deadline<T>(&self, work: impl Future<Output = Result<T, SourceError>>) -> Result<T, SourceError> {
-        with_deadline(work, &self.outage, self.options.call_timeout, || self.check_links(self.share.has_siblings()))
-            .await
-    }
-
-    /// Runs a READ whose data will be cached. It is abandoned only if the source is down.
-    pub async fn with_watchdog<T>(&self, work: impl Future<Output = Result<T, SourceError>>) -> Result<T, SourceError> {
-        with_watchdog(work, &self.outage, self.options.call_timeout, || self.check_links(true)).await
-    }
-
-    /// A probe keeps the connections open to a server that is alive, but slow or hung on one file system.
-    fn check_links(&self, should_probe: bool) {
-        self.close_unresponsive();
-        for link in self.links().iter().filter(|_| should_probe) {
-            self.probe(link, self.options.call_timeout / 4);
-        }
-    }
-
-    pub fn probe(&self, link: &Link, silence: Duration) {
-        link.probe(silence, (PROGRAM, VERSION), Some(self.next_xid.fetch_add(1, Ordering::Relaxed)));
-    }
-
-    /// Closes connections that have been unresponsive for the call timeout.
-    fn close_unresponsive(&self) {
-        // Wait longer during a mutation: a slow server must not receive it again over another connection.
-        let timeouts = if self.mutations.load(Ordering::Relaxed) > 0 { RETRANSMIT_TIMEOUTS } else { 1 };
-        for link in self.links() {
-            let silence = link.silent_for() + Duration::from_millis(100);
-            if silence >= self.options.call_timeout * timeouts {
-                self.drop_link(&link);
-            } else if silence >= self.options.call_timeout {
-                self.set_down(true);
             }
         }
     }
@@ -418,7 +375,7 @@ impl Engine {
         arguments: &P::Arguments,
         start: Instant,
     ) -> Result<Response<P::Reply>, SourceError> {
-        let (mut resent, mut backoff, mut queued) = (false, Backoff::default(), Some(start));
+        let (mut resent, mut backoff, mut queued) = (false, backoff::retries(), Some(start));
         loop {
             let (record, again) = self.attempt::<P>(request, arguments, &mut queued).await?;
             resent |= again;
@@ -429,7 +386,7 @@ impl Engine {
             }
             // The server did not execute the call, so the retry gets a new XID.
             self.counters.retried(request.kind);
-            backoff.wait().await;
+            backoff::wait(&mut backoff).await;
         }
     }
 
@@ -545,6 +502,45 @@ pub(super) fn decode<P: Procedure>(record: Bytes) -> Result<P::Reply, DecodeErro
             Ok(results)
         }
         refused => Err(DecodeError::Refused(refused)),
+    }
+}
+
+impl Supervised for Engine {
+    fn outage(&self) -> &Outage {
+        &self.outage
+    }
+
+    fn call_timeout(&self) -> Duration {
+        self.options.call_timeout
+    }
+
+    fn share(&self) -> &ExportShare {
+        &self.share
+    }
+
+    fn flow(&self) -> &Flow {
+        &self.flow
+    }
+
+    fn links(&self) -> Vec<Arc<Link>> {
+        self.links.lock().iter().flatten().filter(|link| !link.closed.is_cancelled()).cloned().collect()
+    }
+
+    fn probe(&self, link: &Link, silence: Duration) {
+        link.probe(silence, (PROGRAM, VERSION), Some(self.next_xid.fetch_add(1, Ordering::Relaxed)));
+    }
+
+    fn close_unresponsive(&self) {
+        // Wait longer during a mutation: a slow server must not receive it again over another connection.
+        let timeouts = if self.mutations.load(Ordering::Relaxed) > 0 { RETRANSMIT_TIMEOUTS } else { 1 };
+        for link in self.links() {
+            let silence = link.silent_for() + Duration::from_millis(100);
+            if silence >= self.options.call_timeout * timeouts {
+                self.drop_link(&link);
+            } else if silence >= self.options.call_timeout {
+                self.set_down(true);
+            }
+        }
     }
 }
 

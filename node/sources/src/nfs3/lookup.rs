@@ -19,7 +19,7 @@ use super::{
     errors::source_error,
     pre_op_attributes::{PreOpTracker, same_version},
 };
-use crate::{counters::Kind, facts::ServerFacts};
+use crate::{counters::Kind, facts::ServerFacts, rpc::supervision::Supervised as _};
 
 /// Targets of a batch that are looked up concurrently. It is far above the slot count, to keep all slots busy.
 const CONCURRENT_LOOKUPS: usize = 1024;

@@ -22,7 +22,7 @@ use super::{
     engine::{Engine, Request},
     link::Callback,
 };
-use crate::counters::Kind;
+use crate::{counters::Kind, rpc::supervision::Supervised as _};
 
 /// Maximum number of operations processed per callback.
 const OPERATIONS_MAX: u32 = 32;

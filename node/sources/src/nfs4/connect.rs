@@ -32,7 +32,7 @@ use super::{
     session::{Exchange, ServerInfo, Session, transfer_size},
     wire::{self, take},
 };
-pub(super) use crate::rpc::backoff::{RECONNECT_DELAY_MAX, RECONNECT_DELAY_MIN, jittered};
+pub(super) use crate::rpc::backoff::{RECONNECT_DELAY_MAX, RECONNECT_DELAY_MIN};
 use crate::{
     counters::Kind,
     resolve,

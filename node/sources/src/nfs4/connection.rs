@@ -19,7 +19,7 @@ use super::{
     session::Session,
     session_monitor,
 };
-use crate::{counters::SourceCounters, resolve::Member};
+use crate::{counters::SourceCounters, resolve::Member, rpc::supervision::Supervised as _};
 
 /// Capacity of the callback queue.
 const CALLBACK_QUEUE: usize = 64;

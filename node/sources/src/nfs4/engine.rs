@@ -5,7 +5,6 @@
 //! server's reply cache gives exactly-once semantics. Dropping a future never leaves a slot's sequence ID in doubt.
 
 use std::{
-    future::Future,
     io,
     sync::{
         Arc,
@@ -51,11 +50,12 @@ use super::{
     session::{Session, SlotGuard},
     wire::{self, Results},
 };
-pub(super) use crate::rpc::backoff::Backoff;
+pub(super) use crate::rpc::backoff;
+use crate::rpc::supervision::Supervised;
 use crate::{
     counters::{ConnectionState, Kind, SourceCounters},
     rpc::{
-        deadline::{Outage, guarded, with_deadline, with_watchdog},
+        deadline::{Outage, guarded},
         export_share::ExportShare,
         flow::Flow,
     },
@@ -323,44 +323,6 @@ impl Engine {
         self.started.elapsed().saturating_sub(renewed)
     }
 
-    /// Runs a read-only request. It fails after the call timeout, or sooner if the source is down.
-    pub async fn with_deadline<T>(&self, work: impl Future<Output = Result<T, SourceError>>) -> Result<T, SourceError> {
-        with_deadline(work, &self.outage, self.options.call_timeout, || self.check_links(self.share.has_siblings()))
-            .await
-    }
-
-    /// Runs a READ whose data will be cached. It is abandoned only if the source is down.
-    pub async fn with_watchdog<T>(&self, work: impl Future<Output = Result<T, SourceError>>) -> Result<T, SourceError> {
-        with_watchdog(work, &self.outage, self.options.call_timeout, || self.check_links(true)).await
-    }
-
-    /// A probe keeps the connections open to a server that is alive, but slow or hung on one file system.
-    fn check_links(&self, should_probe: bool) {
-        self.close_unresponsive();
-        for link in self.links().iter().filter(|_| should_probe) {
-            self.probe(link, self.options.call_timeout / 4);
-        }
-    }
-
-    pub fn probe(&self, link: &Link, silence: Duration) {
-        link.probe(silence, (PROGRAM, VERSION), None);
-    }
-
-    pub fn links(&self) -> Vec<Arc<Link>> {
-        let session = self.session.borrow().clone();
-        session.map(|session| session.links()).unwrap_or_default()
-    }
-
-    /// Closes connections that have been unresponsive for the call timeout.
-    fn close_unresponsive(&self) {
-        let links = self.links();
-        for link in
-            links.iter().filter(|link| link.silent_for() + Duration::from_millis(100) >= self.options.call_timeout)
-        {
-            self.drop_link(link);
-        }
-    }
-
     fn drop_link(&self, link: &Link) {
         tracing::info!(peer = %link.peer, "source connection unresponsive; reconnecting");
         link.closed.cancel();
@@ -407,7 +369,7 @@ impl Engine {
         request: &Request,
         start: Instant,
     ) -> Result<Results, SourceError> {
-        let (mut resent, mut backoff, mut first) = (false, Backoff::default(), true);
+        let (mut resent, mut backoff, mut first) = (false, backoff::retries(), true);
         let permit = Permit::current().filter(|_| request.is_mutation);
         loop {
             if !std::mem::take(&mut first) {
@@ -443,7 +405,7 @@ impl Engine {
                     if !must_retry {
                         return Ok(results);
                     }
-                    backoff.wait().await;
+                    backoff::wait(&mut backoff).await;
                 }
                 Attempt::Lost { unknown } => {
                     resent |= unknown;
@@ -491,7 +453,7 @@ impl Engine {
         let mut ops = Vec::with_capacity(request.ops.len() + 1);
         ops.push(session.sequence(ticket.taken, request.is_mutation));
         ops.extend(request.ops.iter().cloned());
-        let (mut backoff, mut queued) = (Backoff::default(), Some(start).filter(|_| !resent));
+        let (mut backoff, mut queued) = (backoff::retries(), Some(start).filter(|_| !resent));
         // Whether the server may have run it, and the reply was lost.
         let mut unknown = false;
         // A mutation stays counted if it is abandoned.
@@ -535,10 +497,10 @@ impl Engine {
                 }
                 SequenceOutcome::Retry => {
                     self.counters.retried(request.kind);
-                    backoff.wait().await;
+                    backoff::wait(&mut backoff).await;
                 }
                 SequenceOutcome::Bind => {
-                    backoff.wait().await;
+                    backoff::wait(&mut backoff).await;
                     if !bind(self, (session, ticket.taken.session), &link, false).await {
                         link.closed.cancel();
                     }
@@ -640,5 +602,41 @@ pub(super) async fn bind(engine: &Engine, (session, id): (&Arc<Session>, Session
             true
         }
         Err(_) => false,
+    }
+}
+
+impl Supervised for Engine {
+    fn outage(&self) -> &Outage {
+        &self.outage
+    }
+
+    fn call_timeout(&self) -> Duration {
+        self.options.call_timeout
+    }
+
+    fn share(&self) -> &ExportShare {
+        &self.share
+    }
+
+    fn flow(&self) -> &Flow {
+        &self.flow
+    }
+
+    fn links(&self) -> Vec<Arc<Link>> {
+        let session = self.session.borrow().clone();
+        session.map(|session| session.links()).unwrap_or_default()
+    }
+
+    fn probe(&self, link: &Link, silence: Duration) {
+        link.probe(silence, (PROGRAM, VERSION), None);
+    }
+
+    fn close_unresponsive(&self) {
+        let links = self.links();
+        for link in
+            links.iter().filter(|link| link.silent_for() + Duration::from_millis(100) >= self.options.call_timeout)
+        {
+            self.drop_link(link);
+        }
     }
 }

@@ -3,21 +3,21 @@
 //! A session takes reads at once. It takes mutations when its head is on record for the survivors of this node, and no
 //! head that was left can execute an earlier mutation.
 
-use std::{
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::sync::{Arc, atomic::Ordering};
 
 use forebay_vfs::SourceError;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{
-    connect::{RECONNECT_DELAY_MAX, dial_address, is_same_server},
+    connect::{dial_address, is_same_server},
     engine::Engine,
     fence,
     session::Session,
 };
-use crate::resolve::{Head, HeadLog};
+use crate::{
+    resolve::{Head, HeadLog},
+    rpc::backoff,
+};
 
 #[derive(Debug)]
 pub(super) struct Heads {
@@ -70,8 +70,7 @@ async fn end_session(engine: &Engine, current: &Session, head: Head) {
         let _closes = link.closed.clone().drop_guard();
         is_same_server(engine, current, &link).await
     };
-    let mut delay = Duration::from_millis(100);
-    loop {
+    for delay in backoff::reconnects() {
         match is_current().await {
             Ok(true) => return,
             Ok(false) if fence::fence_head(&detached, head.address, &owners).await != Err(SourceError::Unavailable) => {
@@ -80,7 +79,6 @@ async fn end_session(engine: &Engine, current: &Session, head: Head) {
             _ => {}
         }
         sleep(delay).await;
-        delay = (delay * 2).min(RECONNECT_DELAY_MAX);
     }
 }
 
@@ -89,8 +87,10 @@ mod tests {
     use std::net::{Ipv4Addr, SocketAddr};
 
     use forebay_fixtures::{Lab, Running, eventually, link::Link};
-    use forebay_vfs::remote::{RemoteSource, RequestContext};
+    use forebay_vfs::remote::RequestContext;
     use parking_lot::Mutex;
+
+    use std::time::Duration;
 
     use super::*;
     use crate::{

@@ -12,7 +12,7 @@ use super::{
     opens,
     wire::{self, take},
 };
-use crate::{counters::Kind, facts::ServerFacts};
+use crate::{counters::Kind, facts::ServerFacts, rpc::supervision::Supervised as _};
 
 impl Nfs4Source {
     /// The properties of the server and of the file system of `object`.

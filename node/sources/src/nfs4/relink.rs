@@ -25,7 +25,7 @@ use super::{
     names::{change, unknown_change},
     wire::{self, Results, take},
 };
-use crate::counters::Kind;
+use crate::{adapter::resolve_name, counters::Kind};
 
 /// The operations of the longest COMPOUND: a RENAME between two directories, with a watched file.
 const WATCHED_OPERATIONS: usize = 11;
@@ -36,51 +36,24 @@ impl Nfs4Source {
     pub(super) async fn relink_file(
         &self,
         by: &RequestContext,
-        file: &ObjectId,
         how: Relink<'_>,
+        watched: Option<&ObjectId>,
     ) -> Result<Relinked, SourceError> {
-        let watched = self.engine.current().await?.has_room(WATCHED_OPERATIONS, 0).then_some(file);
+        let watched = match watched {
+            Some(file) if self.engine.current().await?.has_room(WATCHED_OPERATIONS, 0) => Some(file),
+            _ => None,
+        };
         match how {
-            Relink::Link { to } => self.send_link(by, file, to, watched).await,
+            Relink::Link { file, to } => self.send_link(by, file, to, watched).await,
             Relink::Remove { from, is_proven } => {
-                let existed = is_proven || self.resolve_name(by, from.0, from.1).await?.is_some();
+                let existed = is_proven || resolve_name(self, by, from).await?.is_some();
                 self.send_remove(by, from, existed, watched).await
             }
-            Relink::Rename { from, to, is_proven } => {
-                let object = if is_proven { Some(*file) } else { self.resolve_name(by, from.0, from.1).await? };
+            Relink::Rename { from, to, proven } => {
+                let object = if proven.is_some() { proven.copied() } else { resolve_name(self, by, from).await? };
                 self.send_rename(by, object.as_ref(), (from, to), watched).await
             }
         }
-    }
-
-    pub(super) async fn link_name(
-        &self,
-        by: &RequestContext,
-        file: &ObjectId,
-        dir: &ObjectId,
-        name: &[u8],
-    ) -> Result<DirectoryChange, SourceError> {
-        Ok(self.send_link(by, file, (dir, name), None).await?.directories.1)
-    }
-
-    pub(super) async fn remove_name(
-        &self,
-        by: &RequestContext,
-        dir: &ObjectId,
-        name: &[u8],
-        existed: bool,
-    ) -> Result<DirectoryChange, SourceError> {
-        Ok(self.send_remove(by, (dir, name), existed, None).await?.directories.0)
-    }
-
-    pub(super) async fn rename_name(
-        &self,
-        by: &RequestContext,
-        object: Option<&ObjectId>,
-        from: Entry<'_>,
-        to: Entry<'_>,
-    ) -> Result<(DirectoryChange, DirectoryChange), SourceError> {
-        Ok(self.send_rename(by, object, (from, to), None).await?.directories)
     }
 
     /// Sends `ops`, of which the one at `index` is the mutation. Returns their results, and the watched file's earlier

@@ -1,20 +1,98 @@
 //! An NFSv4 file server as a source.
 
+use async_trait::async_trait;
 use forebay_proto::nfs4::{Stateid, open};
 use forebay_vfs::{
-    SeekWhat, XattrSet,
+    ObjectId, SourceError,
     acl::AclModel,
     referral::Referral,
-    remote::{
-        Health, OpenPin,
-        relink::{Relink, Relinked},
-    },
+    remote::{Answer, Change, Changed, Health, OpenPin, Query, RemoteSource, RequestContext, SourceLoad},
 };
 
 use super::{Nfs4Source, opens};
-use crate::adapter::remote_source;
+use crate::{
+    adapter::{self, Protocol, Reply, affordable, reply},
+    rpc::supervision::Supervised,
+};
 
-remote_source!(Nfs4Source {
+impl Protocol for Nfs4Source {
+    fn send<'a>(&'a self, by: &'a RequestContext, query: &'a Query, has_room: bool) -> Reply<'a, Answer> {
+        match query {
+            Query::Root => reply(self.root_object(by), Answer::Object),
+            Query::Lookup(target, want) => {
+                reply(self.lookup_target(by, target, affordable(*want, has_room)), Answer::Lookup)
+            }
+            Query::LookupMany(targets, want) => {
+                reply(self.lookup_targets(by, targets, affordable(*want, has_room)), Answer::Lookups)
+            }
+            Query::Parent(dir) => reply(self.parent_of(by, dir), Answer::Object),
+            Query::Read { file, offset, count, .. } => reply(self.read_data(by, file, *offset, *count), Answer::Read),
+            Query::OpenToWrite(file) => reply(self.check_write_access(by, file), Answer::Done),
+            Query::ReadLink(link) => reply(self.link_target(by, link), Answer::Bytes),
+            Query::ReadDirectory { dir, cookie, verifier, bytes } => {
+                reply(self.read_page(by, dir, *cookie, *verifier, *bytes), Answer::Page)
+            }
+            Query::Space(object) => reply(self.space_of(by, object), Answer::Space),
+            Query::Acl(object) => reply(self.acl_of(by, object), Answer::Acl),
+            Query::ListNames(dir, limit) => reply(self.names_in(by, dir, *limit), Answer::Names),
+            Query::Seek(file, offset, what) => reply(self.seek_in(by, file, *offset, *what), Answer::Offset),
+            Query::Referral(dir, name) => reply(self.referral_of(by, dir, name), Answer::Referral),
+            Query::Xattr(file, name) => reply(self.xattr_value(by, file, name), Answer::Bytes),
+            Query::XattrNames(file) => reply(self.xattr_names(by, file), Answer::Names),
+        }
+    }
+}
+
+impl Nfs4Source {
+    fn send_change<'a>(&'a self, by: &'a RequestContext, change: Change<'a>) -> Reply<'a, Changed> {
+        match change {
+            Change::Write { file, offset, data, stable } => {
+                reply(self.write_data(by, file, offset, data, stable), Changed::Written)
+            }
+            Change::Commit(file) => reply(self.commit_data(by, file), Changed::Committed),
+            Change::SetAttributes(file, set) => reply(self.set_attributes_of(by, file, set), Changed::Attributes),
+            Change::Create { at, exclusive, set } => {
+                reply(self.create_file(by, at.0, at.1, exclusive, set), Changed::Created)
+            }
+            Change::Make { at, object, set } => reply(self.make_object(by, at.0, at.1, object, set), Changed::Created),
+            Change::SetAcl(object, acl) => reply(self.set_acl_of(by, object, acl), Changed::Attributes),
+            Change::Relink { how, watched } => reply(self.relink_file(by, how, watched), Changed::Relinked),
+            Change::Allocate { file, offset, length, punch } => {
+                reply(self.allocate_in(by, file, (offset, length), punch), Changed::Attributes)
+            }
+            Change::Clone { from, to, length } => reply(self.clone_into(by, from, to, length), Changed::Attributes),
+            Change::Copy { from, to, length } => reply(self.copy_into(by, from, to, length), Changed::Written),
+            Change::SetXattr { file, name, value, how } => {
+                reply(self.xattr_put(by, file, name, value, how), Changed::Attributes)
+            }
+            Change::RemoveXattr(file, name) => reply(self.xattr_delete(by, file, name), Changed::Attributes),
+        }
+    }
+
+    async fn check_write_access(&self, by: &RequestContext, file: &ObjectId) -> Result<(), SourceError> {
+        self.engine.opens.open(&self.engine, &Self::key(by, file, open::ACCESS_WRITE), Stateid::ANONYMOUS).await?;
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl RemoteSource for Nfs4Source {
+    async fn query(&self, by: &RequestContext, query: &Query) -> Result<Answer, SourceError> {
+        adapter::query(self, &*self.engine, by, query).await
+    }
+
+    async fn mutate(&self, by: &RequestContext, change: Change<'_>) -> Result<Changed, SourceError> {
+        self.send_change(by, change).await
+    }
+
+    async fn answers(&self, insists: bool) -> Option<bool> {
+        self.engine.answers(insists).await
+    }
+
+    fn load(&self) -> SourceLoad {
+        self.engine.flow.load()
+    }
+
     fn health(&self) -> Health {
         self.current_health()
     }
@@ -31,36 +109,8 @@ remote_source!(Nfs4Source {
         self.engine.with_deadline(self.engine.locate()).await
     }
 
-    async fn referral(&self, by: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<Referral, SourceError> {
-        self.engine.with_deadline(self.referral_of(by, dir, name)).await
-    }
-
-    async fn clone_range(
-        &self,
-        by: &RequestContext,
-        from: (&ObjectId, u64),
-        to: (&ObjectId, u64),
-        length: u64,
-    ) -> Result<WccData, SourceError> {
-        self.clone_into(by, from, to, length).await
-    }
-
-    async fn relink(&self, by: &RequestContext, file: &ObjectId, how: Relink<'_>) -> Result<Relinked, SourceError> {
-        self.relink_file(by, file, how).await
-    }
-
     fn can_copy(&self, to: &ObjectId) -> bool {
         self.may_copy(to)
-    }
-
-    async fn copy(
-        &self,
-        by: &RequestContext,
-        from: (&ObjectId, &forebay_vfs::FileAttributes, u64),
-        to: (&ObjectId, u64),
-        length: u64,
-    ) -> Result<Written, SourceError> {
-        self.copy_into(by, from, to, length).await
     }
 
     async fn keep_open(&self, by: &RequestContext, file: &ObjectId) -> Result<Option<Box<dyn OpenPin>>, SourceError> {
@@ -73,58 +123,7 @@ remote_source!(Nfs4Source {
         opens::close_each(&self.engine, self.engine.opens.mark_unlinked(file));
     }
 
-    async fn list_names(&self, by: &RequestContext, dir: &ObjectId, limit: usize) -> Result<Vec<Bytes>, SourceError> {
-        self.engine.with_deadline(self.names_in(by, dir, limit)).await
+    async fn close(&self) {
+        self.shutdown().await;
     }
-
-    async fn open_to_write(&self, by: &RequestContext, file: &ObjectId) -> Result<(), SourceError> {
-        let key = Self::key(by, file, open::ACCESS_WRITE);
-        let opening = async { Ok(self.engine.opens.open(&self.engine, &key, Stateid::ANONYMOUS).await?) };
-        self.engine.with_deadline(opening).await.map(drop)
-    }
-
-
-    async fn seek(
-        &self,
-        by: &RequestContext,
-        file: &ObjectId,
-        offset: u64,
-        what: SeekWhat,
-    ) -> Result<Option<u64>, SourceError> {
-        self.engine.with_deadline(self.seek_in(by, file, offset, what)).await
-    }
-
-    async fn allocate(
-        &self,
-        by: &RequestContext,
-        file: &ObjectId,
-        offset: u64,
-        length: u64,
-        punch: bool,
-    ) -> Result<WccData, SourceError> {
-        self.allocate_in(by, file, (offset, length), punch).await
-    }
-
-    async fn xattr_get(&self, by: &RequestContext, file: &ObjectId, name: &[u8]) -> Result<Bytes, SourceError> {
-        self.engine.with_deadline(self.xattr_value(by, file, name)).await
-    }
-
-    async fn xattr_list(&self, by: &RequestContext, file: &ObjectId) -> Result<Vec<Bytes>, SourceError> {
-        self.engine.with_deadline(self.xattr_names(by, file)).await
-    }
-
-    async fn xattr_set(
-        &self,
-        by: &RequestContext,
-        file: &ObjectId,
-        name: &[u8],
-        value: &Bytes,
-        how: XattrSet,
-    ) -> Result<WccData, SourceError> {
-        self.xattr_put(by, file, name, value, how).await
-    }
-
-    async fn xattr_remove(&self, by: &RequestContext, file: &ObjectId, name: &[u8]) -> Result<WccData, SourceError> {
-        self.xattr_delete(by, file, name).await
-    }
-});
+}

@@ -5,25 +5,30 @@
 
 use std::{
     sync::{Arc, atomic::Ordering},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
+use backon::BackoffBuilder as _;
 use forebay_proto::nfs4::{PROGRAM, VERSION, sequence_status};
 use forebay_telemetry::panics::permanent;
 use tokio::time::{sleep, timeout};
 
 use super::{
     Nfs4Options,
-    connect::{
-        Client, RECONNECT_DELAY_MAX, RECONNECT_DELAY_MIN, add_session, dial, establish, is_same_server, jittered,
-        reclaim_complete,
-    },
+    connect::{Client, RECONNECT_DELAY_MAX, add_session, dial, establish, is_same_server, reclaim_complete},
     engine::{Engine, Request, bind},
     heads::Heads,
     link::Link,
     session::Session,
 };
-use crate::{counters::Kind, rpc::hung_head::Watched};
+use crate::{
+    counters::Kind,
+    rpc::{
+        backoff,
+        hung_head::Watched,
+        supervision::{self, Supervised as _},
+    },
+};
 
 /// Minimum interval between reactions to SEQUENCE status flags.
 const FLAG_INTERVAL: Duration = Duration::from_secs(5);
@@ -35,7 +40,7 @@ const ADD_DELAY_MAX: Duration = Duration::from_secs(3_600);
 /// Makes sessions until the source is closed.
 pub(super) async fn run(engine: Arc<Engine>, mut heads: Heads) {
     let mut client = Client::new(engine.options.verifier);
-    let (mut delay, mut last_error) = (RECONNECT_DELAY_MIN, String::new());
+    let (mut delays, mut last_error) = (backoff::reconnects(), String::new());
     while !engine.closed.is_cancelled() {
         let result = tokio::select! {
             result = establish(&engine, &mut client) => result,
@@ -43,7 +48,7 @@ pub(super) async fn run(engine: Arc<Engine>, mut heads: Heads) {
         };
         match result {
             Ok(session) => {
-                (delay, last_error) = (RECONNECT_DELAY_MIN, String::new());
+                (delays, last_error) = (backoff::reconnects(), String::new());
                 *engine.state.head.lock() = Some(session.head());
                 engine.state.is_settling.store(true, Ordering::Relaxed);
                 engine.set_down(false);
@@ -65,11 +70,7 @@ pub(super) async fn run(engine: Arc<Engine>, mut heads: Heads) {
                     last_error = error;
                 }
                 engine.set_down(true);
-                tokio::select! {
-                    () = sleep(jittered(delay)) => {}
-                    () = engine.closed.cancelled() => return,
-                }
-                delay = (delay * 2).min(RECONNECT_DELAY_MAX);
+                engine.closed.run_until_cancelled(backoff::wait(&mut delays)).await;
             }
         }
     }
@@ -108,43 +109,21 @@ async fn monitor(engine: &Arc<Engine>, (client, heads): (&mut Client, &mut Heads
     }
 }
 
-/// Maintains the session's connection at index `index`, and reconnects with backoff.
+/// Maintains the session's connection at index `index`. The first is the one over which the session was made.
 async fn maintain_link(engine: Arc<Engine>, session: Arc<Session>, index: usize) {
-    let pool = &session.scheduler.pool;
-    let mut delay = RECONNECT_DELAY_MIN;
-    let mut current = session.links().into_iter().next().filter(|_| index == 0);
-    while !session.dead.is_cancelled() {
-        let mut was_healthy = true;
-        if let Some(link) = current.take() {
-            engine.state.connected();
-            let start = Instant::now();
-            tokio::select! {
-                () = pool.until_closed(index, &link) => {}
-                () = session.dead.cancelled() => {}
-            }
-            engine.state.disconnected();
-            was_healthy = link.has_received() || start.elapsed() > RECONNECT_DELAY_MAX;
-        }
-        if session.dead.run_until_cancelled(pool.until_wanted(index)).await.is_none() {
-            return;
-        }
-        if was_healthy {
-            current = dial_into(&engine, &session, index).await;
-        }
-        if let Some(link) = &current {
-            delay = if link.has_received() { RECONNECT_DELAY_MIN } else { delay };
-            continue;
-        }
-        // The connection failed, or was closed before any reply.
-        if !session.links().iter().any(|link| link.has_received()) && !session.dead.is_cancelled() {
+    let (engine, session) = (&engine, &session);
+    let mut first = session.links().into_iter().next().filter(|_| index == 0);
+    let dial = || {
+        let first = first.take();
+        async move { if first.is_some() { first } else { dial_into(engine, session, index).await } }
+    };
+    let on_failure = || {
+        if !session.links().iter().any(|link| link.has_received()) {
             engine.set_down(true);
         }
-        tokio::select! {
-            () = sleep(jittered(delay)) => {}
-            () = session.dead.cancelled() => {}
-        }
-        delay = (delay * 2).min(RECONNECT_DELAY_MAX);
-    }
+    };
+    supervision::maintain_link((&session.scheduler.pool, index), (&engine.state, &session.dead), dial, on_failure)
+        .await;
 }
 
 /// Makes one attempt to connect and to install the connection at index `index`.
@@ -188,7 +167,8 @@ async fn dial_into(engine: &Arc<Engine>, session: &Arc<Session>, index: usize) -
 
 /// Adds sessions while the scheduler lacks slots. Never returns.
 async fn add_sessions(engine: &Engine, client: &mut Client, session: &Session) {
-    let mut delay = RECONNECT_DELAY_MAX;
+    let delays = backoff::ENDLESS.with_factor(4.0).with_min_delay(RECONNECT_DELAY_MAX).with_max_delay(ADD_DELAY_MAX);
+    let mut delays = delays.build();
     while session.ids().len() < SESSIONS_MAX {
         let slots = session.scheduler.until_short_of_slots().await;
         // A server that lowers its target asks for fewer calls, not for another session.
@@ -196,8 +176,7 @@ async fn add_sessions(engine: &Engine, client: &mut Client, session: &Session) {
             && let Err(error) = add_session(engine, client, session, slots).await
         {
             tracing::info!(source = %engine.options.host, %error, "cannot add a session at the source");
-            sleep(delay).await;
-            delay = (delay * 4).min(ADD_DELAY_MAX);
+            backoff::wait(&mut delays).await;
         }
     }
     std::future::pending().await

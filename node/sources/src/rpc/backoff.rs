@@ -2,27 +2,25 @@
 
 use std::time::Duration;
 
-use tokio::time::sleep;
+use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 
-/// Initial and maximum delay between connection attempts.
+/// The bounds of the delay between connection attempts.
 pub(crate) const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(100);
 pub(crate) const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(5);
 
-/// A random delay between half and all of `delay`, so that nodes do not reconnect at the same time.
-pub(crate) fn jittered(delay: Duration) -> Duration {
-    let share = (uuid::Uuid::new_v4().as_u128() % 512) as u32;
-    delay / 2 + delay * share / 1024
+pub(crate) const ENDLESS: ExponentialBuilder = ExponentialBuilder::new().without_max_times();
+
+/// The delays between connection attempts. Jitter, which up to doubles each, keeps nodes from reconnecting together.
+pub(crate) fn reconnects() -> ExponentialBackoff {
+    ENDLESS.with_min_delay(RECONNECT_DELAY_MIN / 2).with_max_delay(RECONNECT_DELAY_MAX / 2).with_jitter().build()
 }
 
-/// Exponential backoff from 20 ms to 2 s.
-#[derive(Debug, Default)]
-pub(crate) struct Backoff(u32);
+/// The delays before a call is repeated.
+pub(crate) fn retries() -> ExponentialBackoff {
+    ENDLESS.with_min_delay(Duration::from_millis(20)).with_max_delay(Duration::from_secs(2)).build()
+}
 
-impl Backoff {
-    /// Sleeps, and doubles the next delay.
-    pub async fn wait(&mut self) {
-        let delay = Duration::from_millis(20 << self.0.min(7)).min(Duration::from_secs(2));
-        self.0 += 1;
-        sleep(delay).await;
-    }
+/// Sleeps for the next delay.
+pub(crate) async fn wait(delays: &mut ExponentialBackoff) {
+    tokio::time::sleep(delays.next().unwrap_or_default()).await;
 }

@@ -14,4 +14,5 @@ pub(crate) mod path;
 pub(crate) mod pool;
 pub(crate) mod scheduler;
 pub(crate) mod split;
+pub(crate) mod supervision;
 pub(crate) mod tls;

@@ -19,7 +19,7 @@ use forebay_sources::{
 };
 use forebay_vfs::{
     ObjectId,
-    remote::{Health, LookupOptions, LookupTarget, RemoteSource},
+    remote::{Health, LookupOptions, LookupTarget, RemoteSource, SourceCalls as _},
 };
 use server::Server;
 

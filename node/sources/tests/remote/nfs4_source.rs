@@ -21,7 +21,7 @@ use forebay_sources::{
 };
 use forebay_vfs::{
     Credentials, ObjectId,
-    remote::{Health, LookupOptions, LookupTarget, Purpose, RemoteSource, RequestContext},
+    remote::{Health, LookupOptions, LookupTarget, Purpose, RemoteSource, RequestContext, SourceCalls as _},
 };
 
 use proxy::Proxy;

@@ -1,20 +1,34 @@
-//! LINK, REMOVE and RENAME of a regular file, with the file's attributes from before and after the operation.
+//! LINK, REMOVE and RENAME, with a file's attributes from before and after the operation.
 
 use crate::{
-    ObjectId, SourceError,
-    remote::{DirectoryChange, RemoteSource, RequestContext, WccData},
+    ObjectId,
+    remote::{DirectoryChange, WccData},
 };
 
 /// A directory and a name in it.
 pub type Entry<'a> = (&'a ObjectId, &'a [u8]);
 
-/// An operation that changes a file's names, and so its change attribute, but not its data. With `is_proven` the caller
-/// has just seen that the existing name resolves to the file.
+/// An operation that changes an object's names, but not its data.
+///
+/// A caller that has just seen the existing name proves it. That saves the lookup without which `ENOENT` for a
+/// retransmission could not be attributed to the first transmission.
 #[derive(Clone, Copy, Debug)]
 pub enum Relink<'a> {
-    Link { to: Entry<'a> },
-    Remove { from: Entry<'a>, is_proven: bool },
-    Rename { from: Entry<'a>, to: Entry<'a>, is_proven: bool },
+    Link {
+        file: &'a ObjectId,
+        to: Entry<'a>,
+    },
+    /// A directory must be empty.
+    Remove {
+        from: Entry<'a>,
+        is_proven: bool,
+    },
+    /// `proven` is the object that the old name resolves to.
+    Rename {
+        from: Entry<'a>,
+        to: Entry<'a>,
+        proven: Option<&'a ObjectId>,
+    },
 }
 
 /// The result of a [`Relink`].
@@ -35,31 +49,5 @@ impl Relinked {
     /// The result of an operation with one directory.
     pub fn in_one(directory: DirectoryChange, file: Option<WccData>) -> Self {
         Self::new((directory.clone(), directory), file)
-    }
-}
-
-impl Relink<'_> {
-    /// Sends the operation without asking for the file's attributes.
-    ///
-    /// # Errors
-    /// The source's.
-    pub async fn send<S: RemoteSource + ?Sized>(
-        self,
-        source: &S,
-        ctx: &RequestContext,
-        file: &ObjectId,
-    ) -> Result<Relinked, SourceError> {
-        let directory = match self {
-            Self::Link { to } => source.link(ctx, file, to.0, to.1).await?,
-            Self::Remove { from, is_proven: true } => source.remove_existing(ctx, from.0, from.1).await?,
-            Self::Remove { from, is_proven: false } => source.remove(ctx, from.0, from.1).await?,
-            Self::Rename { from, to, is_proven: true } => {
-                return Ok(Relinked::new(source.rename_existing(ctx, file, from, to).await?, None));
-            }
-            Self::Rename { from, to, is_proven: false } => {
-                return Ok(Relinked::new(source.rename(ctx, from, to).await?, None));
-            }
-        };
-        Ok(Relinked::in_one(directory, None))
     }
 }

@@ -1,18 +1,109 @@
 //! The write intents that each kind of mutation acquires and releases.
 
 use bytes::Bytes;
-use forebay_coherence::{intent::WriteIntent, messages::NameResolution};
+use forebay_coherence::{coherence::Route, intent::WriteIntent, messages::NameResolution};
 use forebay_vfs::{
-    FileAttributes, ObjectId,
-    remote::{LookupOptions, LookupTarget, RequestContext, WccData},
+    ObjectId,
+    remote::{
+        Change, Changed, CreateResult, LookupOptions, LookupTarget, RequestContext, SourceCalls as _, WccData, Written,
+        relink::Relink,
+    },
 };
+use futures_util::future::join_all;
 
 use super::{ClusterSource, Result};
-use crate::inheritance::proposal;
+use crate::inheritance::{leaves_data, proposal};
 
 impl ClusterSource {
+    /// Sends a mutation to the source, under write intents for all objects that it affects.
+    pub(super) async fn mutate_under_intents(&self, ctx: &RequestContext, change: Change<'_>) -> Result<Changed> {
+        let mutation = self.direct.mutate(ctx, change.clone());
+        match change {
+            Change::Commit(file) => {
+                let (reply, key) = (mutation.await, self.key(file));
+                // COMMIT usually precedes a close, after which other clients read the file, so the shared intent ends now.
+                self.writes.finish(key);
+                // The file owner caches the attributes.
+                if let (Ok(Changed::Committed(committed)), Route::Mine) = (&reply, self.coherence.route(key)) {
+                    self.report([(file, &committed.attributes)]).await;
+                }
+                reply
+            }
+            // Sharing the write intent saves two round trips to the file owner for each WRITE.
+            Change::Write { file, offset, data, stable }
+                if matches!(self.coherence.route(self.key(file)), Route::At(_)) =>
+            {
+                let write = self.direct.write(ctx, file, offset, data, stable);
+                let after = |reply: &Written| reply.changed.attributes.clone();
+                self.writes
+                    .change(self.key(file), || self.intent(file, Vec::new()), write, after)
+                    .await
+                    .map(Changed::Written)
+            }
+            _ => {
+                let intents = self.intents(ctx, &change).await?;
+                let reply = mutation.await;
+                join_all(intents.into_iter().map(|intent| self.release(intent, &change, reply.as_ref().ok()))).await;
+                if let Ok(Changed::Created(CreateResult { object, created: false, .. })) = &reply {
+                    self.report([(&object.id, &object.attributes)]).await;
+                }
+                reply
+            }
+        }
+    }
+
+    async fn intents(&self, ctx: &RequestContext, change: &Change<'_>) -> Result<Vec<WriteIntent>> {
+        Ok(match *change {
+            Change::Relink { how, .. } => self.coherence.retry_on_ring_change(|| self.relink_intents(ctx, how)).await?,
+            Change::Create { at, .. } | Change::Make { at, .. } => {
+                vec![self.intent(at.0, vec![Bytes::copy_from_slice(at.1)]).await?]
+            }
+            Change::Write { file, .. }
+            | Change::Commit(file)
+            | Change::SetAttributes(file, _)
+            | Change::Allocate { file, .. }
+            | Change::SetAcl(file, _)
+            | Change::Clone { to: (file, _), .. }
+            | Change::Copy { to: (file, _), .. }
+            | Change::SetXattr { file, .. }
+            | Change::RemoveXattr(file, _) => vec![self.intent(file, Vec::new()).await?],
+        })
+    }
+
+    /// Ends one of a mutation's intents. `reply` is `None` if the mutation has failed.
+    async fn release(&self, intent: WriteIntent, change: &Change<'_>, reply: Option<&Changed>) {
+        let wcc = reply.and_then(Changed::wcc);
+        let is_data_unchanged = match change {
+            Change::SetAttributes(_, set) => leaves_data(set),
+            _ => matches!(change, Change::SetAcl(..) | Change::SetXattr { .. } | Change::RemoveXattr(..)),
+        };
+        match (change, wcc) {
+            (Change::Relink { watched, .. }, Some(wcc)) if *watched == Some(intent.object()) => {
+                let (may_end_later, release) = (intent.may_end_later(), self.release_unchanged(intent, wcc));
+                if may_end_later { drop(tokio::spawn(release)) } else { release.await }
+            }
+            (Change::Relink { .. } | Change::Create { .. } | Change::Make { .. }, _) => intent.end().await,
+            (_, Some(wcc)) if is_data_unchanged => self.release_unchanged(intent, wcc).await,
+            // Released before the reply, because an OPEN that truncates the file may be granted a delegation next.
+            _ => intent.release(wcc.map(|wcc| &wcc.attributes)).await,
+        }
+    }
+
+    async fn relink_intents(&self, ctx: &RequestContext, how: Relink<'_>) -> Result<Vec<WriteIntent>> {
+        let (dir, name) = match how {
+            Relink::Rename { from, to, .. } => return self.rename_intents(ctx, from, to).await,
+            Relink::Link { to: entry, .. } | Relink::Remove { from: entry, .. } => entry,
+        };
+        let dir_intent = self.intent(dir, vec![Bytes::copy_from_slice(name)]).await?;
+        let file_intent = match how {
+            Relink::Link { file, .. } => Some(self.intent(file, Vec::new()).await?),
+            _ => self.intent_for_name(ctx, dir, name, dir_intent.names.first().copied()).await?,
+        };
+        Ok([dir_intent].into_iter().chain(file_intent).collect())
+    }
+
     /// Acquires a write intent for an object and for `names` in it. The local cache must already know of the mutation.
-    pub(super) async fn intent(&self, object: &ObjectId, names: Vec<Bytes>) -> Result<WriteIntent> {
+    async fn intent(&self, object: &ObjectId, names: Vec<Bytes>) -> Result<WriteIntent> {
         let cache_knows = true;
         self.coherence.acquire_intent(&self.name, (object, self.key(object)), names, cache_knows).await
     }
@@ -45,25 +136,8 @@ impl ClusterSource {
         self.coherence.acquire_intent(&self.name, (&object, key), Vec::new(), cache_knows).await.map(Some)
     }
 
-    pub(super) async fn link_intents(&self, file: &ObjectId, dir: &ObjectId, name: &[u8]) -> Result<Vec<WriteIntent>> {
-        let dir_intent = self.intent(dir, vec![Bytes::copy_from_slice(name)]).await?;
-        Ok(vec![dir_intent, self.intent(file, Vec::new()).await?])
-    }
-
-    /// Acquires write intents for the directory and for the object that the name resolves to.
-    pub(super) async fn remove_intents(
-        &self,
-        ctx: &RequestContext,
-        dir: &ObjectId,
-        name: &[u8],
-    ) -> Result<Vec<WriteIntent>> {
-        let dir_intent = self.intent(dir, vec![Bytes::copy_from_slice(name)]).await?;
-        let file_intent = self.intent_for_name(ctx, dir, name, dir_intent.names.first().copied()).await?;
-        Ok([Some(dir_intent), file_intent].into_iter().flatten().collect())
-    }
-
     /// Acquires write intents for both directories and for the objects that the names resolve to.
-    pub(super) async fn rename_intents(
+    async fn rename_intents(
         &self,
         ctx: &RequestContext,
         (from, old): (&ObjectId, &[u8]),
@@ -95,38 +169,8 @@ impl ClusterSource {
         Ok(intents)
     }
 
-    /// Runs a mutation of one object under a write intent.
-    pub(super) async fn mutate<T>(
-        &self,
-        object: &ObjectId,
-        mutation: impl Future<Output = Result<T>> + Send,
-        after: impl FnOnce(&T) -> Option<FileAttributes>,
-    ) -> Result<T> {
-        let intent = self.intent(object, Vec::new()).await?;
-        let reply = mutation.await;
-        let attributes = reply.as_ref().ok().and_then(after);
-        // Released before the reply, because an OPEN that truncates the file may be granted a delegation next.
-        intent.release(attributes.as_ref()).await;
-        reply
-    }
-
-    /// As [`ClusterSource::mutate`], for a mutation that leaves the object's data alone.
-    pub(super) async fn mutate_attributes(
-        &self,
-        object: &ObjectId,
-        mutation: impl Future<Output = Result<WccData>> + Send,
-    ) -> Result<WccData> {
-        let intent = self.intent(object, Vec::new()).await?;
-        let reply = mutation.await;
-        match &reply {
-            Ok(wcc) => self.release_unchanged(intent, wcc).await,
-            Err(_) => intent.release(None).await,
-        }
-        reply
-    }
-
     /// Releases the intent of a mutation that has left the object's data alone, and proposes that it is inherited.
-    pub(super) fn release_unchanged(&self, intent: WriteIntent, wcc: &WccData) -> impl Future<Output = ()> + use<> {
+    fn release_unchanged(&self, intent: WriteIntent, wcc: &WccData) -> impl Future<Output = ()> + use<> {
         let inheritance = proposal(self.key(intent.object()), wcc);
         let (coherence, export, after) = (self.coherence.clone(), self.name.clone(), wcc.attributes.clone());
         async move {
@@ -137,21 +181,4 @@ impl ClusterSource {
             intent.release(Some(&after).filter(|after| after.links > 0)).await;
         }
     }
-
-    /// Runs a mutation that creates a name, under a write intent for the directory and that name.
-    pub(super) async fn mutate_name<T>(
-        &self,
-        dir: &ObjectId,
-        name: &[u8],
-        mutation: impl Future<Output = Result<T>> + Send,
-    ) -> Result<T> {
-        let intent = self.intent(dir, vec![Bytes::copy_from_slice(name)]).await?;
-        let reply = mutation.await;
-        intent.end().await;
-        reply
-    }
-}
-
-pub(super) async fn end_all(intents: impl IntoIterator<Item = WriteIntent>) {
-    futures_util::future::join_all(intents.into_iter().map(WriteIntent::end)).await;
 }

@@ -1,11 +1,13 @@
 //! A file owner's lookups that bring the data of small files. It [searches](crate::cluster::search) other nodes first.
 
-
 use forebay_coherence::coherence::Route;
-use forebay_vfs::remote::{Data, LookupOptions, LookupResult, LookupTarget, Purpose, RequestContext};
+use forebay_vfs::remote::{Data, LookupOptions, LookupResult, LookupTarget, Purpose, RequestContext, SourceCalls as _};
 
 use super::{ClusterSource, Result};
-use crate::{cluster::search::{Among, Wanted}, policy::version_of};
+use crate::{
+    cluster::search::{Among, Wanted},
+    policy::version_of,
+};
 
 type Results = Vec<Result<LookupResult>>;
 

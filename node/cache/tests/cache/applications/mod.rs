@@ -29,7 +29,7 @@ async fn through_node(job: &Job, link: Link, consistency: Consistency, budget: B
     job.create(&files).await;
     let upstream = Upstream::new(files.0.clone());
     upstream.wire.set(Wire::new(link)).unwrap();
-    let source = MeteredSource::new(upstream.clone(), Budget::new(budget, None, 0.0), "test");
+    let source = MeteredSource::new(upstream.clone(), Budget::new(budget, None, 0.0), "test", None);
     let cached =
         CachedSource::new(EXPORT, source, Cache::open(CacheOptions::ram(8 << 30)).unwrap(), options(consistency), 1);
     let cold = job.through(&cached, &upstream).await;

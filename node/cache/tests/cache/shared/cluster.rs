@@ -12,12 +12,27 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use forebay_cache::{CachedFile, CachedOptions, CachedSource, ChunkPeers, ChunkRequest, ChunkService, ClusterContext, Consistency, PeerFetch, Policy, Transfers};
-use forebay_cluster::{NodeLease, View, chunks::{Caller, ChunkProvider, Provided}, control::{CallError, Control, Handler, Topic}};
-use forebay_coherence::{coherence::{Coherence, FilesHandler}, messages::Message};
-use forebay_fixtures::{model::Files, no_delegations::NoDelegations, superuser, upstream::Upstream, virtual_time::seed};
+use forebay_cache::{
+    CachedFile, CachedOptions, CachedSource, ChunkPeers, ChunkRequest, ChunkService, ClusterContext, Consistency,
+    PeerFetch, Policy, Transfers,
+};
+use forebay_cluster::{
+    NodeLease, View,
+    chunks::{Caller, ChunkProvider, Provided},
+    control::{CallError, Control, Handler, Topic},
+};
+use forebay_coherence::{
+    coherence::{Coherence, FilesHandler},
+    messages::Message,
+};
+use forebay_fixtures::{
+    model::Files, no_delegations::NoDelegations, superuser, upstream::Upstream, virtual_time::seed,
+};
 use forebay_meta::state::{Changes, Command, NodeDescription, NodeId, NodeState, Reply, State};
-use forebay_proto::cluster::{FileKey, RingEpoch, Version, frame::{ChunkRange, Fetch, Priority}};
+use forebay_proto::cluster::{
+    FileKey, RingEpoch, Version,
+    frame::{ChunkRange, Fetch, Priority},
+};
 use forebay_store::{Cache, CacheOptions, ChunkKey};
 use forebay_vfs::delegation::DelegationHost;
 use tokio::sync::watch;

@@ -9,10 +9,16 @@ use std::{
 
 use bytes::Bytes;
 use forebay_cache::{CachedFile, CachedOptions, Consistency, OnPartition, Policy};
-use forebay_coherence::{coherence::Route, messages::{FileRequest, Response}};
+use forebay_coherence::{
+    coherence::Route,
+    messages::{FileRequest, Response},
+};
 use forebay_fixtures::{File, apply, eventually, superuser};
 use forebay_meta::state::NodeId;
-use forebay_vfs::{Credentials, DirectoryEntry, SetAttributes, SourceError, remote::{LookupOptions, LookupTarget}};
+use forebay_vfs::{
+    Credentials, DirectoryEntry, SetAttributes, SourceError,
+    remote::{LookupOptions, LookupTarget},
+};
 
 use crate::shared::cluster::{Cluster, Member, NAME, options};
 
@@ -68,7 +74,7 @@ async fn directory_page_overtaken_by_mutations_is_not_cached() {
     let listed = names(reader).await;
     assert!(listed.iter().any(|name| name == "new"), "the acknowledged create is not visible: {listed:?}");
     assert!(!listed.iter().any(|name| name == "file3"), "the acknowledged remove is not visible: {listed:?}");
-    assert!(reader.cached.lookup(&by, &reader.root, b"file3").await.is_err());
+    assert_eq!(reader.cached.lookup(&by, &reader.root, b"file3").await.err(), Some(SourceError::Errno(libc::ENOENT)));
 }
 
 #[apply(in_virtual_time)]
@@ -89,7 +95,7 @@ async fn lookup_overtaken_by_rename_is_not_cached() {
     for wait in [0_u64, 200, 3_000] {
         tokio::time::sleep(Duration::from_millis(wait)).await;
         let after = reader.cached.lookup(&by, &reader.root, b"file3").await;
-        assert!(after.is_err(), "the acknowledged rename is not visible {wait} ms later");
+        assert_eq!(after.err(), Some(SourceError::Errno(libc::ENOENT)), "{wait} ms after the acknowledged rename");
     }
 }
 

@@ -10,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use forebay_cache::{CachedFile, CachedOptions, Consistency, Policy};
 use forebay_fixtures::{apply, superuser};
-use forebay_vfs::SetAttributes;
+use forebay_vfs::{SetAttributes, SourceError};
 use tokio::time::sleep;
 
 use crate::shared::cluster::{Cluster, Member, options};
@@ -179,7 +179,8 @@ async fn change_behind_a_nodes_mutation_is_hidden_from_no_other_node() {
         node.cached.remove(&superuser(), &node.root, names[1].as_bytes(), false).await.unwrap();
         for other in (1..=3).filter(|other| *other != remover).map(|other| cluster.node(other)) {
             let found = other.cached.lookup(&superuser(), &other.root, names[0].as_bytes()).await;
-            assert!(found.is_err(), "{:?} after a removal at node {remover}", other.id);
+            let missing = Some(SourceError::Errno(libc::ENOENT));
+            assert_eq!(found.err(), missing, "{:?} after a removal at node {remover}", other.id);
         }
     }
 }

@@ -16,9 +16,17 @@ use forebay_cache::CachedVolume;
 use forebay_client::{Connection, Session, SessionOptions, layouts};
 use forebay_cluster::control::{CallError, Control, Handlers, ThisNode, Topic};
 use forebay_fixtures::{credential, no_squash, ops, run};
-use forebay_meta::{Command, MetadataStore, Reply, state::{Identity, NodeDescription, NodeId, NodeState}};
+use forebay_meta::{
+    Command, MetadataStore, Reply,
+    state::{Identity, NodeDescription, NodeId, NodeState},
+};
 use forebay_proto::nfs4::{FileHandle, OpReply, Stateid};
-use forebay_server::{ClusterParts, files::Export, front::listener, server::{Security, Server, ServerOptions, fencing::Sources}};
+use forebay_server::{
+    ClusterParts,
+    files::Export,
+    front::listener,
+    server::{Security, Server, ServerOptions, fencing::Sources},
+};
 use forebay_vfs::{SourceError, volume::Volume};
 use tokio_util::sync::CancellationToken;
 

@@ -12,7 +12,7 @@ use forebay_coherence::coherence::Route;
 use forebay_fixtures::{apply, superuser};
 use forebay_vfs::{
     DirectoryEntry, EntryObject, FileKind,
-    remote::{LookupOptions, LookupTarget, Purpose, RequestContext},
+    remote::{LookupOptions, LookupTarget, Purpose, RequestContext, SourceCalls as _},
     volume::{Object, Volume},
 };
 use tokio::time::sleep;

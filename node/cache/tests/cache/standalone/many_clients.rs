@@ -46,7 +46,7 @@ impl Farm {
         sleep(Duration::from_secs(3)).await;
         let upstream = Upstream::new(files.0.clone());
         upstream.delay_us.store(ROUND_TRIP.as_micros() as u64, Ordering::Relaxed);
-        let source = MeteredSource::new(upstream.clone(), Budget::new(BudgetMode::None, None, 0.0), "test");
+        let source = MeteredSource::new(upstream.clone(), Budget::new(BudgetMode::None, None, 0.0), "test", None);
         let options = CachedOptions { policy: Policy::preset(consistency), ..CachedOptions::default() };
         let volume = CachedVolume(CachedSource::new(("/x", "test://x"), source, ram_cache(), options, 1));
         volume.0.set_prefetching(false);

@@ -43,7 +43,8 @@ async fn rename_does_not_reuse_a_dentry_of_a_directory_that_changed_at_the_sourc
         bench.cached.rename(&who, (&from, b"shot"), (&to, b"new"), None).await.unwrap();
         let found = bench.cached.lookup(&who, &to, b"new").await.unwrap();
         assert_eq!(bench.read(&found, 0, 100).await, if linked { "draft" } else { "final" }, "{target_directory}");
-        assert!(bench.cached.lookup(&who, &from, b"shot").await.is_err(), "the old name is gone");
+        let old = bench.cached.lookup(&who, &from, b"shot").await;
+        assert_eq!(old.err(), Some(SourceError::Errno(libc::ENOENT)), "the old name is gone");
     }
 }
 

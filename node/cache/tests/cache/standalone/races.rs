@@ -93,13 +93,21 @@ async fn page_of_silly_renamed_files_does_not_end_listing() {
         bench.files.put(&format!(".nfs.forebay-{n:05}"), "");
     }
     bench.files.put("a", "");
-    let mut names = 0;
-    let mut sink = |_: Entry| {
-        names += 1;
-        ControlFlow::Continue(())
-    };
-    let end = bench.cached.read_directory(&superuser(), &bench.root, 0, (8192, 1 << 15), true, &mut sink).await;
-    assert!(end.is_ok() || names > 0, "{end:?}");
+    let (mut names, mut cookie) = (Vec::new(), 0);
+    loop {
+        let from = cookie;
+        let mut sink = |entry: Entry| {
+            cookie = entry.cookie;
+            names.push(entry.name);
+            ControlFlow::Continue(())
+        };
+        let end = bench.cached.read_directory(&superuser(), &bench.root, from, (8192, 1 << 15), true, &mut sink).await;
+        if end.unwrap() {
+            break;
+        }
+        assert_ne!(cookie, from, "a reply must have a name or end the listing");
+    }
+    assert_eq!(names, ["a"]);
 }
 
 #[apply(in_virtual_time)]

@@ -10,7 +10,7 @@ use forebay_sources::{
 };
 use forebay_vfs::{
     SourceError,
-    remote::{Purpose, RemoteSource, RequestContext},
+    remote::{Purpose, RemoteSource, RequestContext, SourceCalls as _},
 };
 
 use crate::standalone::Bench;
@@ -58,7 +58,7 @@ async fn replacing_source_connection_preserves_calls_in_flight_and_cached_data()
     files.put("f", "content");
     let connect = || Upstream::new(files.0.clone());
     let (first, second) = (connect(), connect());
-    let metered = MeteredSource::new(first.clone(), Budget::new(BudgetMode::None, None, 0.0), "test");
+    let metered = MeteredSource::new(first.clone(), Budget::new(BudgetMode::None, None, 0.0), "test", None);
     let cached = CachedSource::new(("/x", "test://x"), metered.clone(), ram_cache(), options(Consistency::Strict), 1);
     let who = superuser();
     let root = cached.root(&who).await.unwrap();

@@ -96,8 +96,8 @@ fn holes_space_and_copies() {
         assert_eq!(source.seek(&file, 0, SeekWhat::Data), Ok(None));
         source.allocate(&root(), &file, 2 << 20, 8192).expect("ext4 and tmpfs can");
         assert_eq!(source.attributes(&file).map(|a| a.size), Ok((2 << 20) + 8192));
-        assert!(source.allocate(&root(), &file, u64::MAX, 2).is_err());
-        assert!(source.deallocate(&root(), &file, 0, 0).is_err());
+        assert_eq!(source.allocate(&root(), &file, u64::MAX, 2), Err(errno(libc::EFBIG)));
+        assert_eq!(source.deallocate(&root(), &file, 0, 0), Err(errno(libc::EINVAL)));
 
         let from = export.file(&root(), "from");
         let data: Vec<u8> = (0..100_000_u32).map(|n| (n / 7) as u8).collect();
@@ -109,7 +109,7 @@ fn holes_space_and_copies() {
         assert_eq!(copied, data[10..]);
         assert_eq!(source.copy_range(&root(), &from, 0, &from, 50, 100), Err(errno(libc::EINVAL)));
         assert_eq!(source.copy_range(&root(), &from, u64::MAX, &to, 0, 100), Ok(0));
-        assert!(source.copy_range(&root(), &from, 0, &to, u64::MAX, 100).is_err());
+        assert_eq!(source.copy_range(&root(), &from, 0, &to, u64::MAX, 100), Err(errno(libc::EFBIG)));
         source.advise(&from, 0, u64::MAX, Advice::WillNeed).expect("never fails");
     });
 }
@@ -151,8 +151,9 @@ fn extended_attributes_of_the_user_namespace() {
             for name in [&b""[..], b"a\0b"] {
                 assert_eq!(source.xattr_get(&alice, &object, name), Err(errno(libc::EINVAL)));
             }
-            assert!(source.xattr_get(&alice, &object, &[b'x'; 251]).is_err());
-            assert!(source.xattr_set(&alice, &object, b"k", &vec![0; 65_537], XattrSet::Either).is_err());
+            assert_eq!(source.xattr_get(&alice, &object, &[b'x'; 251]), Err(errno(libc::ENAMETOOLONG)));
+            let too_large = source.xattr_set(&alice, &object, b"k", &vec![0; 65_537], XattrSet::Either);
+            assert_eq!(too_large, Err(errno(libc::E2BIG)));
         }
     });
 }

@@ -41,10 +41,10 @@ fn another_users_private_file_is_refused() {
         source.lookup(&root(), &locked, b"f").expect("root may");
         assert_eq!(source.lookup(&bob, &locked, b"f").map(|_| ()), Err(errno(libc::EACCES)), "cached or not");
         let rest = SetAttributes::default();
-        assert!(source.create(&bob, &locked, b"g", 0o644, false, &rest).is_err());
-        assert!(source.remove(&bob, &locked, b"f").is_err());
-        assert!(source.rename(&bob, &locked, b"f", &source.root(), b"f").is_err());
-        assert!(source.link(&bob, &file, &locked, b"l").is_err());
+        assert_eq!(source.create(&bob, &locked, b"g", 0o644, false, &rest).map(|_| ()), Err(errno(libc::EACCES)));
+        assert_eq!(source.remove(&bob, &locked, b"f"), Err(errno(libc::EACCES)));
+        assert_eq!(source.rename(&bob, &locked, b"f", &source.root(), b"f"), Err(errno(libc::EACCES)));
+        assert_eq!(source.link(&bob, &file, &locked, b"l"), Err(errno(libc::EACCES)));
         let listed = source.read_directory(&bob, &locked, 0, 10, true, &mut |_| panic!("nothing to see"));
         assert_eq!(listed, Err(errno(libc::EACCES)));
         let device = NewObject::CharDevice { major: 1, minor: 3 };
@@ -199,7 +199,8 @@ fn times_modes_and_owners_are_set_as_requested() {
         let nobody = SetAttributes { uid: Some(u32::MAX), ..SetAttributes::default() };
         assert_eq!(source.set_attributes(&root(), &file, &nobody, false), Err(errno(libc::EINVAL)));
         let refused = SetAttributes { uid: Some(BOB), ..SetAttributes::default() };
-        assert!(source.create(&alice, &source.root(), b"g", 0o644, true, &refused).is_err());
+        let created = source.create(&alice, &source.root(), b"g", 0o644, true, &refused);
+        assert_eq!(created.map(|_| ()), Err(errno(libc::EPERM)));
         assert!(!export.path("g").exists(), "a partially created file is removed");
         let sub = source.make(&alice, &source.root(), b"s", &NewObject::Directory, 0o3775, &SetAttributes::default());
         assert_eq!(sub.and_then(|sub| source.attributes(&sub)).map(|a| a.mode), Ok(0o3775));

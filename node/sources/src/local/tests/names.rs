@@ -14,10 +14,11 @@ fn invalid_name_components_are_rejected() {
         let dir = source.root();
         for name in [&b""[..], b".", b"..", b"a/b", b"/", b"a\0b", b"\0"] {
             assert_eq!(source.lookup(&root(), &dir, name).map(|_| ()), Err(errno(libc::EINVAL)), "{name:?}");
-            assert!(source.create(&root(), &dir, name, 0o644, false, &SetAttributes::default()).is_err());
-            assert!(source.remove(&root(), &dir, name).is_err());
-            assert!(source.rename(&root(), &dir, name, &dir, b"x").is_err());
-            assert!(source.rename(&root(), &dir, b"x", &dir, name).is_err());
+            let created = source.create(&root(), &dir, name, 0o644, false, &SetAttributes::default());
+            assert_eq!(created.map(|_| ()), Err(errno(libc::EINVAL)), "{name:?}");
+            assert_eq!(source.remove(&root(), &dir, name), Err(errno(libc::EINVAL)), "{name:?}");
+            assert_eq!(source.rename(&root(), &dir, name, &dir, b"x"), Err(errno(libc::EINVAL)), "{name:?}");
+            assert_eq!(source.rename(&root(), &dir, b"x", &dir, name), Err(errno(libc::EINVAL)), "{name:?}");
         }
         let long = [b'n'; 256];
         assert_eq!(source.lookup(&root(), &dir, &long).map(|_| ()), Err(errno(libc::ENAMETOOLONG)));
@@ -57,7 +58,8 @@ fn symbolic_links_are_objects_and_never_followed() {
             let created = source.make(&root(), &source.root(), name, &object, 0o640, &rest).expect("new");
             assert_eq!(created.kind(), kind);
             assert_eq!(source.attributes(&created).map(|a| a.mode), Ok(0o640));
-            assert!(source.write(&root(), &created, 0, b"x", false).is_err(), "no data of a device is ever touched");
+            let written = source.write(&root(), &created, 0, b"x", false);
+            assert_eq!(written, Err(errno(libc::EINVAL)), "no data of a device is ever touched");
         }
     });
 }

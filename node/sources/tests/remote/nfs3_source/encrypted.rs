@@ -1,7 +1,7 @@
 //! The NFSv3 source over TLS (RFC 9289), against Forebay's own server.
 
 use bytes::Bytes;
-use forebay_vfs::remote::{Health, LookupOptions, LookupTarget, RemoteSource as _};
+use forebay_vfs::remote::{Health, LookupOptions, LookupTarget, RemoteSource as _, SourceCalls as _};
 
 use crate::{
     common::{Lab, authority::Authority, credential, nfs3_client::Client},

@@ -7,7 +7,7 @@ use forebay_proto::nfs3::{Lookup, Procedure, Status};
 use forebay_sources::counters::Kind;
 use forebay_vfs::{
     Credentials, FileKind, NewObject, ObjectId, SeekWhat, SetAttributes, SetTime, SourceError, Time,
-    remote::{LookupOptions, LookupTarget, Purpose, RemoteSource, RequestContext},
+    remote::{LookupOptions, LookupTarget, Purpose, RemoteSource, RequestContext, SourceCalls as _},
 };
 
 use crate::nfs3_source::{Bench, pattern, tree::Behavior, user};

@@ -11,7 +11,7 @@ use forebay_proto::nfs3::{
     mount::{Mnt, Umnt},
 };
 use forebay_sources::nfs3::Nfs3Source;
-use forebay_vfs::remote::{LookupOptions, LookupTarget, RemoteSource};
+use forebay_vfs::remote::{LookupOptions, LookupTarget, RemoteSource, SourceCalls as _};
 
 use crate::{
     common::eventually,

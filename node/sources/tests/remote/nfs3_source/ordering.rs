@@ -11,10 +11,7 @@ use std::{
 use bytes::Bytes;
 use fastrand::Rng;
 use forebay_proto::nfs3::{Lookup, Procedure, Read, ReadDirPlus};
-use forebay_vfs::{
-    SourceError,
-    remote::{LookupOptions, LookupTarget, RemoteSource},
-};
+use forebay_vfs::{SourceError, remote::{LookupOptions, LookupTarget, SourceCalls as _}};
 use parking_lot::Mutex;
 
 use crate::nfs3_source::{Bench, pattern, user};
@@ -115,7 +112,8 @@ async fn enoent_is_returned_with_pre_lookup_directory_attributes() {
     let target = LookupTarget::Name(root, Bytes::from_static(b"never"));
     let result = bench.source.lookup_attributes(&by, &target, LookupOptions::default()).await.unwrap();
     let now = bench.source.root(&by).await.unwrap().attributes.change;
-    assert!(result.object.is_err() && result.directory.unwrap().change < now);
+    assert_eq!(result.object.err(), Some(SourceError::Errno(libc::ENOENT)));
+    assert!(result.directory.unwrap().change < now);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

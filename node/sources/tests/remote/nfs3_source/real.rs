@@ -12,7 +12,7 @@ use forebay_sources::{
 };
 use forebay_vfs::{
     FileKind, NewObject, ObjectId, SetAttributes, SetTime, SourceError, Time,
-    remote::{LookupOptions, LookupTarget, RemoteSource},
+    remote::{LookupOptions, LookupTarget, RemoteSource, SourceCalls as _},
 };
 
 use crate::nfs3_source::{pattern, user, wait_until_up};

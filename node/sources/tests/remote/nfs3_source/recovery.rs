@@ -10,7 +10,7 @@ use forebay_proto::nfs3::{
 use forebay_sources::counters::Kind;
 use forebay_vfs::{
     NewObject, SetAttributes, SourceError,
-    remote::{Health, LookupOptions, LookupTarget, RemoteSource},
+    remote::{Health, LookupOptions, LookupTarget, RemoteSource, SourceCalls as _},
 };
 
 use crate::{

@@ -12,7 +12,7 @@ use forebay_proto::{
 use forebay_sources::nfs4::Nfs4Source;
 use forebay_vfs::{
     ObjectId, SourceError,
-    remote::{LookupOptions, LookupTarget, RemoteSource},
+    remote::{LookupOptions, LookupTarget, RemoteSource, SourceCalls as _},
 };
 use futures_util::future::join_all;
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use forebay_sources::counters::Kind;
 use forebay_vfs::{
     Credentials, FileKind, NewObject, SeekWhat, SetAttributes, SetTime, SourceError, Time, XattrSet,
-    remote::{LookupOptions, LookupTarget, Purpose, RemoteSource, RequestContext},
+    remote::{LookupOptions, LookupTarget, Purpose, RemoteSource, RequestContext, SourceCalls as _},
 };
 
 use crate::{
@@ -368,21 +368,21 @@ async fn relink_reports_the_file_in_the_same_round_trip_and_outlives_a_stale_one
     let (file, dir) = (find("f").await.unwrap(), find("dir").await.unwrap().id);
     let mut change = file.attributes.change;
     for (how, links) in [
-        (Relink::Link { to: (&root, b"g") }, Some(2)),
-        (Relink::Rename { from: (&root, b"g"), to: (&root, b"h"), is_proven: true }, Some(2)),
-        (Relink::Rename { from: (&root, b"h"), to: (&dir, b"h"), is_proven: true }, Some(2)),
+        (Relink::Link { file: &file.id, to: (&root, b"g") }, Some(2)),
+        (Relink::Rename { from: (&root, b"g"), to: (&root, b"h"), proven: Some(&file.id) }, Some(2)),
+        (Relink::Rename { from: (&root, b"h"), to: (&dir, b"h"), proven: Some(&file.id) }, Some(2)),
         (Relink::Remove { from: (&dir, b"h"), is_proven: true }, Some(1)),
     ] {
         let before = source.counters().snapshot().round_trips;
-        let done = source.relink(&by, &file.id, how).await.unwrap();
+        let done = source.relink(&by, how, Some(&file.id)).await.unwrap();
         assert_eq!(source.counters().snapshot().round_trips, before + 1, "{how:?}");
         assert!(done.directories.0.attributes.is_some() && done.directories.1.attributes.is_some(), "{how:?}");
         let wcc = done.file.unwrap();
         assert_eq!((wcc.before, Some(wcc.attributes.links)), (Some(change), links), "{how:?}");
         change = wcc.attributes.change;
     }
-    source.relink(&by, &file.id, Relink::Remove { from: (&root, b"f"), is_proven: true }).await.unwrap();
-    let how = Relink::Rename { from: (&root, b"other"), to: (&root, b"f"), is_proven: false };
-    source.relink(&by, &file.id, how).await.unwrap();
+    source.relink(&by, Relink::Remove { from: (&root, b"f"), is_proven: true }, Some(&file.id)).await.unwrap();
+    let how = Relink::Rename { from: (&root, b"other"), to: (&root, b"f"), proven: None };
+    source.relink(&by, how, Some(&file.id)).await.unwrap();
     assert_eq!((find("f").await.is_ok(), find("other").await.unwrap_err()), (true, ENOENT));
 }

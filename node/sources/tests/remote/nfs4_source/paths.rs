@@ -16,7 +16,7 @@ use forebay_sources::{
 };
 use forebay_vfs::{
     SourceError,
-    remote::{Health, RemoteSource},
+    remote::{Health, RemoteSource, SourceCalls as _},
 };
 
 use crate::{
@@ -73,8 +73,8 @@ async fn acl_support_is_determined_before_any_other_request() {
     let running = lab.start().await;
     // Unlike a source with a connection of its own, this one sends nothing until it is used.
     let source = connection_to(&running, Duration::from_secs(60))("/data");
-    let metered = MeteredSource::new(source, Budget::new(BudgetMode::None, None, 0.0), "test");
-    metered.follow_referrals(|_| None);
+    let metered =
+        MeteredSource::new(source, Budget::new(BudgetMode::None, None, 0.0), "test", Some(Box::new(|_| None)));
     assert_eq!(metered.acl_model(), None);
     assert_eq!(metered.determine_acl_model().await, Ok(Some(forebay_vfs::acl::AclModel::Nfs4)));
 }
@@ -84,7 +84,7 @@ async fn unattended_calls_leave_a_source_idle() {
     let lab = Lab::default();
     let running = lab.start().await;
     let source = connection_to(&running, Duration::from_secs(60))("/data");
-    let metered = MeteredSource::new(source, Budget::new(BudgetMode::None, None, 0.0), "test");
+    let metered = MeteredSource::new(source, Budget::new(BudgetMode::None, None, 0.0), "test", None);
     forebay_sources::metered::unattended(metered.root(&user(0))).await.unwrap();
     assert_eq!(metered.idle_for(), None);
     metered.root(&user(0)).await.unwrap();

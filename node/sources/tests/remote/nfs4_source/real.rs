@@ -11,7 +11,7 @@ use forebay_sources::{
 };
 use forebay_vfs::{
     FileKind, NewObject, SeekWhat, SetAttributes, SetTime, Time, XattrSet,
-    remote::{LookupOptions, LookupTarget, RemoteSource},
+    remote::{LookupOptions, LookupTarget, RemoteSource, SourceCalls as _},
 };
 
 use crate::nfs4_source::{methods::pattern, user, wait_until_up};

@@ -7,7 +7,7 @@ use forebay_proto::nfs4::{OpNumber, Status};
 use forebay_sources::counters::Kind;
 use forebay_vfs::{
     NewObject, SetAttributes, SourceError, XattrSet,
-    remote::{Health, LookupOptions, LookupTarget, RemoteSource},
+    remote::{Health, LookupOptions, LookupTarget, RemoteSource, SourceCalls as _},
 };
 
 use crate::{

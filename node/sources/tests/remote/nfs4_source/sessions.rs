@@ -7,7 +7,7 @@ use forebay_sources::{
     counters::SourceCounters,
     nfs4::{Nfs4Options, fence::fence},
 };
-use forebay_vfs::remote::{LookupOptions, LookupTarget, RemoteSource};
+use forebay_vfs::remote::{LookupOptions, LookupTarget, RemoteSource, SourceCalls as _};
 use futures_util::future::join_all;
 
 use crate::{

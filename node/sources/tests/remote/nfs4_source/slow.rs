@@ -16,13 +16,28 @@ use crate::{
 
 const MIB: usize = 1 << 20;
 const READERS: usize = 40;
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+const ATTEMPTS: usize = 5;
 
 /// The queue of 40 MiB takes ten times the call timeout to drain.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_byte_that_a_slow_source_sends_reaches_a_reader() {
-    let timeout = Duration::from_secs(1);
-    let bench = Bench::with(Lab::default(), |options| (options.call_timeout, options.connections) = (timeout, 1)).await;
-    let metered = MeteredSource::new(bench.source.clone(), Budget::new(BudgetMode::None, None, 0.0), "slow");
+    for _ in 0..ATTEMPTS {
+        let (reads, longest_stall) = read_from_slow_source().await;
+        if reads == (READERS * MIB) as u64 {
+            return;
+        }
+        // A source that is silent for the call timeout counts as failed, and its READs are rightly sent again.
+        assert!(longest_stall > CALL_TIMEOUT * 3 / 4, "each byte leaves the source once, but {reads} did");
+    }
+    panic!("the machine stalled, and bytes were read twice, in each of {ATTEMPTS} attempts");
+}
+
+/// Returns the bytes that the source has sent, and the longest time for which the test did not run.
+async fn read_from_slow_source() -> (u64, Duration) {
+    let bench =
+        Bench::with(Lab::default(), |options| (options.call_timeout, options.connections) = (CALL_TIMEOUT, 1)).await;
+    let metered = MeteredSource::new(bench.source.clone(), Budget::new(BudgetMode::None, None, 0.0), "slow", None);
     let cached = CachedSource::new(("/data", "nfs://slow/data"), metered, ram_cache(), CachedOptions::default(), 1);
     let who = user(0).user;
     (0..READERS).for_each(|number| std::fs::write(bench.lab.path(&number.to_string()), vec![7; MIB]).unwrap());
@@ -49,7 +64,5 @@ async fn every_byte_that_a_slow_source_sends_reaches_a_reader() {
         polled = Instant::now();
     }
     let reads = bench.running.as_ref().unwrap().server.metrics.read_bytes.sum();
-    // A source that is silent for the call timeout counts as failed, and its READs are rightly sent again.
-    let was_silent = longest_stall > timeout * 3 / 4;
-    assert!(reads == (READERS * MIB) as u64 || was_silent, "each byte leaves the source once, but {reads} did");
+    (reads, longest_stall)
 }

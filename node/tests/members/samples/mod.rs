@@ -1,0 +1,269 @@
+//! What each release has stored opens whole. `node/testdata/samples` has the samples, which [`write`] has made.
+
+mod write;
+
+use std::{
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use forebay_admin::exports::ExportList;
+use forebay_client::Session;
+use forebay_fixtures::{Lab, Running, model::Files, ops, run, status};
+use forebay_proto::nfs4::{FileHandle, OpReply, Stateid, Status, types::LockType};
+use forebay_server::front::listener;
+use forebay_vfs::Time;
+use serde::{Deserialize, Serialize};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::restore::{RECOVERY_KEY, forebay, stateid};
+use crate::farm::{Farm, done};
+
+/// Files in one chunk and in three. The size of the first is in `RESEEDED_SIZES`.
+const FILES: [(&str, usize); 2] = [("small", 1000), ("large", (2 << 20) + 1000)];
+/// The first has the source's filehandles within its own, and the second has them in the filehandle table.
+const EXPORTS: [(&str, &str); 2] = [("short", "no_root_squash"), ("long", "no_root_squash,filehandles=table")];
+const HOLDER: &str = "holder";
+/// What the files hold while a sample is written, and afterwards.
+const STORED: u8 = 0;
+const FETCHED: u8 = 1;
+
+#[derive(Clone, Copy)]
+struct Sample {
+    release: &'static str,
+    /// The release that has formed the cluster, which is not finalised since.
+    formed_by: Option<&'static str>,
+    nodes: usize,
+    /// The third byte of the sample's loopback addresses, which its cache keys and its members' records contain.
+    net: u8,
+}
+
+/// What a sample's client knows.
+#[derive(Serialize, Deserialize)]
+struct Manifest {
+    /// In the order of [`EXPORTS`] and [`FILES`].
+    handles: Vec<Vec<u8>>,
+    exports: Vec<(String, Vec<String>)>,
+    /// The node that alone has the last log entry, which adds the export `/late`.
+    leader: usize,
+}
+
+/// An NFS server whose files have the same filehandles and attributes in each run.
+struct Source {
+    _running: (Lab, Running, DropGuard),
+}
+
+impl Source {
+    async fn start(address: SocketAddr, byte: u8) -> Self {
+        let lab = Lab::default().in_memory();
+        for (export, _) in EXPORTS {
+            FILES.iter().for_each(|(name, size)| lab.files().put(&format!("{export}/{name}"), vec![byte; *size]));
+        }
+        lab.files().put("other/file", "");
+        freeze_times(lab.files());
+        let (running, stop) = (lab.start().await, CancellationToken::new());
+        tokio::spawn(listener::serve(running.server.clone(), listener::bind(address).unwrap(), stop.clone()));
+        Self { _running: (lab, running, stop.drop_guard()) }
+    }
+}
+
+fn freeze_times(files: &Files) {
+    let time = Time { seconds: 1_700_000_000, nanoseconds: 0 };
+    for inode in &mut files.0.model.lock().inodes {
+        (inode.accessed, inode.modified) = (time, time);
+        inode.versions.last_mut().unwrap().ctime_ns = 1_700_000_000_000_000_000;
+    }
+}
+
+fn tar(arguments: &[&str], archive: &Path, directory: &Path) {
+    let status = Command::new("tar").arg("-f").arg(archive).arg("-C").arg(directory).args(arguments).status();
+    assert!(status.unwrap().success());
+}
+
+fn source_address(farm: &Farm) -> SocketAddr {
+    farm.nfs(100)
+}
+
+fn exports(farm: &Farm, node: usize) -> Option<Vec<(String, Vec<String>)>> {
+    let list: ExportList = serde_json::from_str(&farm.http_get(farm.admin(node), "/v1/exports")?).unwrap();
+    Some(list.exports.into_iter().map(|export| (export.name, export.options)).collect())
+}
+
+/// Runs a command of the farm's program against a node.
+fn command(farm: &Farm, node: usize, arguments: &[&str]) -> Command {
+    let mut command = Command::new(farm.program.as_deref().unwrap_or(env!("CARGO_BIN_EXE_forebay").as_ref()));
+    command.args(arguments).arg(format!("--admin={}", farm.admin(node)));
+    command
+}
+
+fn succeed(farm: &Farm, node: usize, arguments: &[&str]) -> String {
+    let output = command(farm, node, arguments).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+async fn read(session: &Session, handle: &FileHandle, size: usize) -> Vec<u8> {
+    let mut content = Vec::new();
+    while content.len() < size {
+        let read = ops::read(Stateid::ANONYMOUS, content.len() as u64, 1 << 20);
+        content.extend_from_slice(&value!(done(session, [ops::putfh(handle), read]).await, Read).data);
+    }
+    content
+}
+
+impl Sample {
+    fn archive(self) -> PathBuf {
+        let kind = match (self.nodes, self.formed_by) {
+            (1, _) => "standalone",
+            (_, None) => "cluster",
+            (_, Some(_)) => "unfinalised",
+        };
+        Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("testdata/samples/{}-{kind}.tar.gz", self.release))
+    }
+
+    fn farm(self) -> Farm {
+        let farm = Farm::at((30, self.net), self.nodes);
+        std::fs::write(farm.home.path().join("recovery"), RECOVERY_KEY).unwrap();
+        farm
+    }
+
+    fn start(self, farm: &mut Farm, node: usize) {
+        let (home, source) = (farm.home.path().display(), source_address(farm));
+        let mut flags = vec![
+            format!("--cache={home}/store-{node}"),
+            format!("--recovery-key-file={home}/recovery"),
+            "--cache-size=256MiB".into(),
+            "--backup=off".into(),
+            "--lease-seconds=600".into(),
+        ];
+        flags.extend(EXPORTS.map(|(name, options)| format!("--export=/{name}=nfs://{source}/data/{name},{options}")));
+        if self.nodes == 1 { farm.start_standalone(node, &flags) } else { farm.start_with(node, &flags) }
+    }
+
+    fn wait_until_serving(self, farm: &Farm) {
+        for node in farm.running() {
+            farm.wait("a node serves", || farm.http_get(farm.admin(node), "/healthz").is_some());
+        }
+        if self.nodes > 1 {
+            farm.wait_for_ring();
+        }
+    }
+
+    async fn open(self) {
+        let mut farm = self.farm();
+        let _source = Source::start(source_address(&farm), FETCHED).await;
+        tar(&["-xz"], &self.archive(), farm.home.path());
+        let manifest = std::fs::read(farm.home.path().join("manifest.json")).unwrap();
+        let manifest: Manifest = serde_json::from_slice(&manifest).unwrap();
+        let handles: Vec<_> = manifest.handles.iter().map(|handle| FileHandle::new(handle.clone()).unwrap()).collect();
+        self.start_all(&mut farm, &manifest);
+        check_exports(&farm, &manifest);
+        let session = self.check_lock(&farm, &handles[1]).await;
+        let may_hold_zeros = ["101499f", "71c7b94"].contains(&self.release);
+        // The source has other bytes under the same attributes, so any READ of it would show.
+        for (handle, (name, size)) in handles.iter().zip(FILES.iter().cycle()) {
+            let expected = if may_hold_zeros && *name == "small" { FETCHED } else { STORED };
+            assert!(read(&session, handle, *size).await == vec![expected; *size], "{name} should hold {expected}");
+        }
+        let pinned = succeed(&farm, 0, &["check", "--files", "/long/large"]);
+        assert!(pinned.lines().any(|line| line.starts_with("yes")), "{pinned}");
+        self.check_backup(&mut farm, &manifest, &handles).await;
+    }
+
+    fn start_all(self, farm: &mut Farm, manifest: &Manifest) {
+        let order: Vec<_> = (0..self.nodes).map(|node| (manifest.leader + node) % self.nodes).collect();
+        order.iter().take(2).for_each(|node| self.start(farm, *node));
+        if let Some(last) = order.get(2) {
+            // Of two nodes, only the one with the longer log can be elected.
+            let is_late = |(name, _): &(String, _)| name == "/late";
+            farm.wait("the last entry", || exports(farm, order[1]).is_some_and(|all| all.iter().any(is_late)));
+            self.start(farm, *last);
+        }
+        self.wait_until_serving(farm);
+    }
+
+    /// The holder has its lock again, by adoption or by a reclaim, and no other client has had it in between.
+    async fn check_lock(self, farm: &Farm, file: &FileHandle) -> Session {
+        let other = farm.client(0, "other").await;
+        let test = || [ops::putfh(file), ops::lockt("p", LockType::Write, 0, 10)];
+        let expected = if self.nodes == 1 { Status::Grace } else { Status::Denied };
+        assert_eq!(status(&other, test()).await, expected);
+        let holder = farm.reclaiming_client(0, HOLDER).await;
+        let opened = stateid(&done(&holder, [ops::putfh(file), ops::reclaim("o", ops::BOTH, 0)]).await);
+        done(&holder, [ops::putfh(file), ops::lock_or_reclaim(opened, "p", LockType::Write, 0, 10, true)]).await;
+        done(&holder, [ops::reclaim_complete()]).await;
+        let denied = forebay_fixtures::retry(&other, &[Status::Grace, Status::Delay], || test().to_vec()).await;
+        assert_eq!(denied.last().map(OpReply::status), Some(Status::Denied));
+        holder
+    }
+
+    async fn check_backup(self, farm: &mut Farm, manifest: &Manifest, handles: &[FileHandle]) {
+        for node in 0..self.nodes {
+            farm.kill(node);
+            farm.wipe(node);
+        }
+        let home = farm.home.path().display();
+        let (key, data) = (format!("--recovery-key-file={home}/recovery"), format!("--data-dir={home}/data-0"));
+        let backup = format!("{home}/backup");
+        let mut arguments = vec!["restore", "--reclaim-seconds=1", &key, &data, &backup];
+        arguments.extend((self.nodes > 1).then_some("--cluster=farm"));
+        let restored = forebay(&arguments);
+        assert!(restored.status.success(), "{restored:?}");
+        (0..self.nodes).for_each(|node| self.start(farm, node));
+        self.wait_until_serving(farm);
+        check_exports(farm, manifest);
+        let session = farm.client(0, "after the restore").await;
+        for (handle, (_, size)) in handles.iter().zip(FILES.iter().cycle()) {
+            let last = || vec![ops::putfh(handle), ops::read(Stateid::ANONYMOUS, *size as u64 - 1, 2)];
+            let last = value!(forebay_fixtures::retry(&session, &[Status::Grace, Status::Delay], last).await, Read);
+            assert_eq!((last.data.len(), last.eof), (1, true));
+        }
+    }
+}
+
+fn check_exports(farm: &Farm, manifest: &Manifest) {
+    let today = |options: &[String]| -> Vec<_> {
+        options.iter().map(|option| option.replace("delegations=on", "delegations=read")).collect()
+    };
+    let listed = exports(farm, 0).unwrap();
+    for (name, options) in &manifest.exports {
+        let found = listed.iter().find(|export| export.0 == *name).unwrap_or_else(|| panic!("{name} in {listed:?}"));
+        let is_kept = |option: &String| option.starts_with("source_quotas=") || today(&found.1).contains(option);
+        assert!(today(options).iter().all(is_kept), "{options:?} became {found:?}");
+    }
+}
+
+macro_rules! samples {
+    ($($name:ident: $release:literal, $formed_by:expr, $nodes:literal, $net:literal;)*) => {$(
+        mod $name {
+            const SAMPLE: super::Sample =
+                super::Sample { release: $release, formed_by: $formed_by, nodes: $nodes, net: $net };
+
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            async fn opens_whole() {
+                SAMPLE.open().await;
+            }
+
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            #[ignore = "chaos/write-samples runs this"]
+            async fn is_written() {
+                SAMPLE.write().await;
+            }
+        }
+    )*};
+}
+
+samples! {
+    standalone_101499f: "101499f", None, 1, 1;
+    cluster_101499f: "101499f", None, 3, 2;
+    standalone_71c7b94: "71c7b94", None, 1, 3;
+    cluster_71c7b94: "71c7b94", None, 3, 4;
+    standalone_f027500: "f027500", None, 1, 5;
+    cluster_f027500: "f027500", None, 3, 6;
+    standalone_dbca9236: "dbca9236", None, 1, 7;
+    cluster_dbca9236: "dbca9236", None, 3, 8;
+    standalone_fa1b36be: "fa1b36be", None, 1, 9;
+    cluster_fa1b36be: "fa1b36be", None, 3, 10;
+    unfinalised_fa1b36be: "fa1b36be", Some("dbca9236"), 3, 11;
+}
