@@ -12,13 +12,7 @@ pub mod inspection;
 pub(crate) mod locks;
 mod services;
 
-use std::{
-    sync::{
-        Arc, LazyLock, OnceLock, Weak,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
-    time::{Duration, Instant},
-};
+use std::{sync::{Arc, LazyLock, Weak, atomic::{AtomicBool, AtomicU64, Ordering}}, time::{Duration, Instant}};
 
 pub(crate) use self::services::ClusterServices;
 pub use self::services::Security;
@@ -155,7 +149,7 @@ pub struct Server {
     pub(crate) stale_opens: StaleOpens,
     pub(crate) memory: Memory,
     /// The queue of new lock waiters.
-    pub(crate) lock_waiters: OnceLock<tokio::sync::mpsc::Sender<Waiter>>,
+    pub(crate) lock_waiters: tokio::sync::mpsc::Sender<Waiter>,
     pub(crate) nlm: crate::state::nfs3_locks::LockManager,
     /// `None` on a standalone node.
     pub(crate) cluster: Option<ClusterServices>,
@@ -173,7 +167,7 @@ pub struct Server {
     /// The node is draining, so new clients are relayed to other nodes.
     is_draining: AtomicBool,
     /// See [`Server::begin_redirects`].
-    pub(crate) redirects: OnceLock<RedirectCounts>,
+    pub(crate) redirects: RedirectCounts,
     /// Mutations in flight, and the lease that they depend on; see [`Server::may_mutate`].
     pub(crate) mutations: Mutations,
     started: Instant,
@@ -233,7 +227,7 @@ impl Server {
             lifecycle: Mutex::default(),
             adoption_ended: tokio::sync::Notify::new(),
             is_draining: AtomicBool::new(false),
-            redirects: OnceLock::new(),
+            redirects: RedirectCounts::new(),
             mutations: Mutations::default(),
             opened: ReadMostly::default(),
             pinning: Arc::default(),
@@ -241,7 +235,7 @@ impl Server {
             confirms_opens: AtomicBool::new(false),
             stale_opens: StaleOpens::default(),
             memory: Memory::new(options.memory_bytes),
-            lock_waiters: OnceLock::new(),
+            lock_waiters: crate::ops::lock_notify::start(server.clone()),
             nlm: Default::default(),
             cluster: cluster(server),
             security,
@@ -375,7 +369,7 @@ impl Server {
 
     /// Sends clients that reconnect to this node back to the load balancer, for the rest of a drain.
     pub fn begin_redirects(&self) {
-        self.redirects.get_or_init(RedirectCounts::new);
+        self.redirects.begin();
     }
 
     pub fn is_draining(&self) -> bool {

@@ -25,7 +25,10 @@ impl Redirect {
 
     /// Decides from a COMPOUND. `operations` is what follows its header.
     pub(super) fn observe(&self, server: &Server, operations: &[u8], is_first: bool) {
-        let Some(counts) = server.redirects.get().filter(|_| !self.is_exempt.load(Ordering::Relaxed)) else { return };
+        let counts = &server.redirects;
+        if !counts.has_begun() || self.is_exempt.load(Ordering::Relaxed) {
+            return;
+        }
         let begins_with = |number: OpNumber| operations.starts_with(&(number as u32).to_be_bytes());
         // Clients that open a connection with these, as a mount or another cache does, may take a close for a failure.
         if begins_with(OpNumber::ExchangeId) || begins_with(OpNumber::BindConnToSession) {

@@ -3,10 +3,7 @@
 //!
 //! The lock is not reserved for a waiter. The first request gets it.
 
-use std::{
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{sync::Weak, time::Duration};
 
 use forebay_proto::nfs4::{
     StateOwner,
@@ -38,13 +35,15 @@ async fn notify(waiter: Waiter) {
 }
 
 /// Registers a waiter whose blocking lock request was denied.
-pub fn register(server: &Arc<Server>, waiter: Waiter) {
-    let queue = server.lock_waiters.get_or_init(|| {
-        let (sender, receiver) = mpsc::channel(WAITERS_MAX);
-        tokio::spawn(permanent("the notification of lock waiters", watch(Arc::downgrade(server), receiver)));
-        sender
-    });
-    let _ = queue.try_send(waiter);
+pub fn register(server: &Server, waiter: Waiter) {
+    let _ = server.lock_waiters.try_send(waiter);
+}
+
+/// Starts the task that notifies waiters, and returns its queue.
+pub(crate) fn start(server: Weak<Server>) -> mpsc::Sender<Waiter> {
+    let (sender, receiver) = mpsc::channel(WAITERS_MAX);
+    tokio::spawn(permanent("the notification of lock waiters", watch(server, receiver)));
+    sender
 }
 
 async fn watch(server: Weak<Server>, mut queue: mpsc::Receiver<Waiter>) {

@@ -11,7 +11,10 @@ use std::{
 use bytes::Bytes;
 use fastrand::Rng;
 use forebay_proto::nfs3::{Lookup, Procedure, Read, ReadDirPlus};
-use forebay_vfs::{SourceError, remote::{LookupOptions, LookupTarget, SourceCalls as _}};
+use forebay_vfs::{
+    SourceError,
+    remote::{LookupOptions, LookupTarget, SourceCalls as _},
+};
 use parking_lot::Mutex;
 
 use crate::nfs3_source::{Bench, pattern, user};
