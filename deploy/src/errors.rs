@@ -85,7 +85,7 @@ pub struct FailingCall {
 }
 
 #[derive(Debug, Default)]
-pub struct FailingCalls(Mutex<BTreeMap<&'static str, (Failure, Instant)>>);
+pub(crate) struct FailingCalls(Mutex<BTreeMap<&'static str, (Failure, Instant)>>);
 
 impl FailingCalls {
     /// Records the outcome of a call and returns it unchanged.

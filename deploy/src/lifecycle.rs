@@ -124,7 +124,7 @@ impl<'a> Observation<'a> {
     }
 
     /// Whether a lifecycle transition is in progress, which calls for frequent polling.
-    pub fn in_transition(&self) -> bool {
+    pub(crate) fn in_transition(&self) -> bool {
         let is_steady = matches!(self.place, None | Some(LifecycleState::InService | LifecycleState::Aside));
         matches!(self.stage, Stage::Draining | Stage::Gone) || !is_steady
     }

@@ -33,13 +33,6 @@ pub struct BackupMark {
     recovery: (u64, u64),
 }
 
-impl BackupMark {
-    /// Whether restoring a backup taken at `earlier` could invalidate filehandles issued since.
-    pub fn has_new_identities(&self, earlier: &Self) -> bool {
-        self.identity != earlier.identity
-    }
-}
-
 /// An error from restoring a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreRestoreError {
@@ -266,7 +259,7 @@ impl Spool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::{Bytes as Stored, Command, FSIDS_SKIPPED, FsidKey, Identity, NodeId, Reply, State};
+    use crate::state::{Bytes as Stored, Command, FsidKey, Identity, NodeId, Reply, State};
 
     async fn open(directory: &Path) -> MetadataStore {
         MetadataStore::open(directory, || Identity { cluster: "cluster".into(), handle_key: [3; 16] }).await.unwrap()
@@ -308,7 +301,7 @@ mod tests {
         let backup = backup_chunks(&store).await;
         assert!(backup.len() > 4, "several chunks");
         store.propose(Command::RegisterHandles(vec![([255; 16], Stored(vec![]))])).await.unwrap();
-        assert!(store.backup_mark().has_new_identities(&mark));
+        assert_ne!(store.backup_mark(), mark);
         let before = store.read(State::clone);
         store.close().await;
 
@@ -325,7 +318,7 @@ mod tests {
             assert_eq!(row(&[&7_u32.to_be_bytes()[..], &[9; 12]].concat()), Some(vec![9; 128]));
             assert_eq!(row(&[255; 16]), None, "registered after the backup");
             let next = store.propose(Command::AssignFsid(FsidKey::new("s", 100))).await.unwrap();
-            assert_eq!(next, Reply::Fsid(101 + FSIDS_SKIPPED as u32));
+            assert_eq!(next, Reply::Fsid(101 + 1_024));
             store.close().await;
         }
         let again = restore(new.path(), RestoreMode::Alone, || Ok(None)).expect_err("a store already exists");

@@ -10,7 +10,7 @@ pub const PAYLOAD_MAX: u32 = 4 * IO_MAX;
 pub const RECORD_MAX: u32 = PAYLOAD_MAX + (64 << 10);
 
 /// Maximum fragments per record. Clients send one; the limit stops an endless stream of tiny fragments.
-pub const FRAGMENTS_MAX: u32 = 64;
+pub(crate) const FRAGMENTS_MAX: u32 = 64;
 
 /// Maximum operations that the server executes in one COMPOUND. Vectored clients try to fill it.
 pub const OPERATIONS_MAX: u32 = 256;
@@ -22,7 +22,7 @@ pub const AUTH_BODY_MAX: usize = 400;
 pub const AUTH_SYS_GROUPS_MAX: usize = 16;
 
 /// Maximum length of a GSS context handle. Forebay's own have 16 bytes.
-pub const GSS_HANDLE_MAX: usize = 64;
+pub(crate) const GSS_HANDLE_MAX: usize = 64;
 
 /// Maximum size of a GSS context token. Linux sends at most 64 KiB, and an Active Directory ticket with many groups can
 /// be that large.
@@ -38,10 +38,10 @@ pub const OPAQUE_LIMIT: usize = 1024;
 pub const FILEHANDLE_MAX: usize = 128;
 
 /// RFC 1813 §2.4: `NFS3_FHSIZE`.
-pub const NFS3_FILEHANDLE_MAX: usize = 64;
+pub(crate) const NFS3_FILEHANDLE_MAX: usize = 64;
 
 /// RFC 1813 §5.1.2: `MNTPATHLEN`.
-pub const MOUNT_PATH_MAX: usize = 1024;
+pub(crate) const MOUNT_PATH_MAX: usize = 1024;
 
 /// RFC 1813 §5.1.2: `MNTNAMLEN`.
 pub const MOUNT_NAME_MAX: usize = 255;
@@ -54,13 +54,13 @@ pub const COMPONENT_MAX: usize = 4096;
 pub const LINK_TEXT_MAX: usize = 8192;
 
 /// Maximum size of a decoded attribute list.
-pub const ATTRIBUTES_MAX: usize = 64 << 10;
+pub(crate) const ATTRIBUTES_MAX: usize = 64 << 10;
 
 /// Maximum words in a decoded bitmap. Only the first [`BITMAP_WORDS`] are interpreted.
-pub const BITMAP_WORDS_MAX: usize = 64;
+pub(crate) const BITMAP_WORDS_MAX: usize = 64;
 
 /// The number of bitmap words that are stored: attributes 0 to 95.
-pub const BITMAP_WORDS: usize = 3;
+pub(crate) const BITMAP_WORDS: usize = 3;
 
 pub const TEST_STATEIDS_MAX: usize = 1024;
 
@@ -79,4 +79,4 @@ pub const LONG_LIST_MAX: usize = 65_536;
 /// Maximum size of a decoded payload: anything that fits in a record.
 pub const RECORD_PAYLOAD_MAX: usize = RECORD_MAX as usize;
 /// Entries of one ACL: the limit of NFSACL and of ONTAP.
-pub const ACL_ENTRIES_MAX: usize = 1024;
+pub(crate) const ACL_ENTRIES_MAX: usize = 1024;

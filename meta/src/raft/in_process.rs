@@ -40,7 +40,7 @@ struct Inner {
 }
 
 /// One node's transport on the network.
-pub struct NodeTransport {
+pub(crate) struct NodeTransport {
     network: InProcess,
     id: NodeId,
 }

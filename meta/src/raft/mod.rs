@@ -38,13 +38,17 @@ pub use self::{
     network::{Endpoint, Peer, Request, RequestOutcome, Rpc, RpcReply, Transport, TransportError},
     options::{Options, Timing},
     records::Applied,
-    seed::{bootstrap_position, seed},
-    snapshot::{ChunkDecoder, ChunkEncoder, Decoded, MAX_CHUNK_BYTES, MAX_ROW_BYTES, Row},
+    seed::seed,
+    snapshot::{MAX_CHUNK_BYTES, Row},
     snapshot_files::SnapshotFiles,
     state_machine::{Replica, SnapshotAfter, SnapshotMaker, StateMachine},
     types::{
         CommandBytes, Entry, LogIdOf, Membership, NodeId, ReplyBytes, SnapshotMeta, StoredMembership, Types, Vote,
     },
+};
+pub(crate) use self::{
+    seed::bootstrap_position,
+    snapshot::{ChunkDecoder, ChunkEncoder, Decoded},
 };
 
 pub use append_response::AppendResponse;

@@ -21,7 +21,7 @@ use super::{
 };
 
 /// Returns the applied position of a new group whose only member is `node`.
-pub fn bootstrap_position(node: NodeId) -> Result<Applied, super::Damaged> {
+pub(crate) fn bootstrap_position(node: NodeId) -> Result<Applied, super::Damaged> {
     let members = BTreeMap::from([(node, BasicNode { addr: String::new() })]);
     let membership = Membership::new(vec![BTreeSet::from([node])], members)
         .map_err(|error| super::Damaged::new(format!("invalid membership: {error}")))?;

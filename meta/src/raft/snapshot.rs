@@ -22,7 +22,7 @@ const HEADER_BYTES: usize = 16;
 /// A chunk is emitted once it reaches this size.
 const CHUNK_BYTES: usize = 1 << 20;
 /// Maximum size of a row's key and value, enough for any one command.
-pub const MAX_ROW_BYTES: usize = 4 << 20;
+pub(crate) const MAX_ROW_BYTES: usize = 4 << 20;
 /// Maximum size of a chunk: the emit threshold plus one row.
 pub const MAX_CHUNK_BYTES: usize = HEADER_BYTES + 1 + CHUNK_BYTES + ROW_HEADER_BYTES + MAX_ROW_BYTES;
 const ROW_HEADER_BYTES: usize = 9;
@@ -33,7 +33,7 @@ const KIND_END: u8 = 2;
 
 /// Encodes rows into chunks.
 #[derive(Debug)]
-pub struct ChunkEncoder {
+pub(crate) struct ChunkEncoder {
     number: u32,
     rows: u64,
     body: BytesMut,
@@ -99,7 +99,7 @@ impl ChunkEncoder {
 
 /// Validates and decodes chunks in order.
 #[derive(Debug, Default)]
-pub struct ChunkDecoder {
+pub(crate) struct ChunkDecoder {
     number: u32,
     rows: u64,
     /// Table and key of the previous row. The next row must sort after it.
@@ -117,7 +117,7 @@ pub struct Row<'a> {
 
 /// The contents of a chunk.
 #[derive(Debug)]
-pub enum Decoded<'a> {
+pub(crate) enum Decoded<'a> {
     /// The snapshot's applied position. This is always and only the first chunk.
     Start(Box<Applied>),
     Rows(Vec<Row<'a>>),

@@ -105,7 +105,10 @@ impl SnapshotFiles {
     }
 
     /// Like [`Self::chunks`], but includes only the rows for which `filter` returns `true`.
-    pub fn chunks_of(&self, filter: impl Fn(&Row<'_>) -> bool + Send + 'static) -> mpsc::Receiver<io::Result<Bytes>> {
+    pub(crate) fn chunks_of(
+        &self,
+        filter: impl Fn(&Row<'_>) -> bool + Send + 'static,
+    ) -> mpsc::Receiver<io::Result<Bytes>> {
         if self.memory().is_some() {
             let (sender, receiver) = mpsc::channel(tokio::sync::Semaphore::MAX_PERMITS);
             let sent = self.each_chunk(filter, |chunk| sender.try_send(Ok(chunk)).map_err(io::Error::other));

@@ -22,7 +22,7 @@ impl FsidKey {
 }
 
 /// Maximum number of file systems. It keeps a source that invents IDs from filling the metadata store.
-pub const FSIDS_MAX: usize = 1 << 20;
+pub(crate) const FSIDS_MAX: usize = 1 << 20;
 
 /// The table of file systems. Indices start at 1, because 0 is the pseudo file system.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -95,7 +95,7 @@ impl Hosts {
     }
 
     /// The files for which [`Hosts::is_revoked`] holds.
-    pub fn revoked_files(&self, id: u64) -> impl Iterator<Item = FileKey> {
+    pub(crate) fn revoked_files(&self, id: u64) -> impl Iterator<Item = FileKey> {
         let from = self.revoked.range((id, FileKey { fsid: 0, fileid: 0 })..);
         from.take_while(move |((other, _), _)| *other == id).map(|((_, file), _)| *file)
     }

@@ -44,7 +44,7 @@ pub use changes::{Bytes, Change, Changes, Damaged, Table};
 use clients::Recorded;
 pub use clients::{CLIENTS_MAX, ClientRecord, Clients, Home};
 pub use command::{Command, DecodeError, FORGET_MAX, Locking, Reply};
-pub use fsids::{FSIDS_MAX, FsidKey, Fsids};
+pub use fsids::{FsidKey, Fsids};
 pub use host_commands::DEADLOCK;
 pub use hosts::{Host, HostCall, HostChange, HostName, Hosts, Sighting};
 pub use jobs::{JOBS_MAX, JobChange, JobRecord};
@@ -53,14 +53,12 @@ pub use locks::{
     StateOwner, file_identity, is_host_id, matching_identities,
 };
 pub use nodes::{NODE_LEASE_MS, NODES_MAX, NodeDescription, NodeId, NodeRecord, NodeState, Nodes, RingRecord};
-pub use restore::{
-    EPOCHS_SKIPPED, FSIDS_SKIPPED, Gaps, InvalidBackup, NODES_SKIPPED, Restore, RestoreMode, RestoreSummary,
-    is_backed_up,
-};
+pub(crate) use restore::is_backed_up;
+pub use restore::{Gaps, InvalidBackup, NODES_SKIPPED, Restore, RestoreMode, RestoreSummary};
 use serde::{Deserialize, Serialize};
 pub use tables::{
-    EXPORT_ROWS_MAX, EXPORTS_MAX, ExportRecord, Exports, HANDLES_MAX, HandleKey, PINS_MAX, Pins, SECRETS_MAX,
-    SOURCE_HANDLE_MAX, Secrets, is_inside,
+    EXPORT_ROWS_MAX, EXPORTS_MAX, ExportRecord, Exports, HANDLES_MAX, HandleKey, Pins, SOURCE_HANDLE_MAX, Secrets,
+    is_inside,
 };
 pub use version::{BASE_VERSION, Feature, LATEST_VERSION};
 

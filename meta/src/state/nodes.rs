@@ -69,7 +69,7 @@ pub const NODE_LEASE_MS: u64 = 3_000;
 /// Maximum number of registered nodes.
 pub const NODES_MAX: usize = 1_024;
 /// Maximum number of stored node keys. Before cluster version 2 none is removed, so this limits the total admissions.
-pub const ADMITTED_MAX: usize = 64 << 10;
+pub(crate) const ADMITTED_MAX: usize = 64 << 10;
 /// The keys of this many of the newest nodes stay, since a node may be admitted and not have joined yet.
 const RECENT_KEYS: u64 = 1_024;
 /// Maximum length of a public key, larger than any in use.

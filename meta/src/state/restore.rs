@@ -19,13 +19,13 @@ use super::{
 
 /// Boot epochs skipped to cover node starts after the backup. With 32-bit epochs, this allows tens of thousands of
 /// restores.
-pub const EPOCHS_SKIPPED: u32 = 1 << 16;
+pub(crate) const EPOCHS_SKIPPED: u32 = 1 << 16;
 /// Node IDs skipped to cover admissions after the backup.
 pub const NODES_SKIPPED: u64 = 1_000;
 
 /// File system indices skipped to cover assignments after the backup. Filehandles contain them, so they must not be
 /// reused.
-pub const FSIDS_SKIPPED: usize = 1_024;
+pub(crate) const FSIDS_SKIPPED: usize = 1_024;
 
 /// The key of the current ring. The restored ring keeps its epoch and has no members.
 const RING: [u8; 8] = 1_u64.to_be_bytes();
@@ -35,7 +35,7 @@ const EPOCH: &[u8] = super::EPOCH;
 
 /// Whether a row belongs in a backup, which holds the identities that clients and sources rely on and the operator's
 /// configuration. `omitted_secrets` names secrets that are omitted because a restored cluster regenerates them.
-pub fn is_backed_up(table: u8, key: &[u8], omitted_secrets: &[&str]) -> bool {
+pub(crate) fn is_backed_up(table: u8, key: &[u8], omitted_secrets: &[&str]) -> bool {
     match Table::from_number(table) {
         Some(Table::Nodes | Table::Locks) | None => false,
         Some(Table::Rings) => key == RING,

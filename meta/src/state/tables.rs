@@ -32,9 +32,9 @@ pub const EXPORTS_MAX: usize = 1_024;
 /// Maximum number of exports and discovery rules together.
 pub const EXPORT_ROWS_MAX: usize = 8_192;
 /// Maximum number of pinned paths.
-pub const PINS_MAX: usize = 4_096;
+pub(crate) const PINS_MAX: usize = 4_096;
 /// Maximum number of secrets, such as the certificate authority and tokens.
-pub const SECRETS_MAX: usize = 64;
+pub(crate) const SECRETS_MAX: usize = 64;
 /// Maximum length of a text field, enough for a Linux path, a URL, or a certificate with its key.
 const TEXT_MAX: usize = 8_192;
 

@@ -124,7 +124,6 @@ fn locks_are_reserved_for_reclaim_after_a_server_restart() {
     let open =
         |clientid, access, deny| Command::Share { file: FILE, share: Share { owner: owner(clientid), access, deny } };
     assert!(refused(&apply(&mut state, open(other_client, 2, 0))), "writing is denied as before");
-    assert_eq!(state.locks.deny_mode(FILE, &owner(new)), 2);
     assert_eq!(apply(&mut state, open(new, 1, 2)), Reply::Done);
     assert!(refused(&try_lock(&mut state, other_client, 9, 9)), "the rest is reserved still");
     assert_eq!(apply(&mut state, Command::ReclaimComplete { clientid: new }), Reply::Done);

@@ -15,7 +15,7 @@ pub fn sort(findings: &mut [NodeFinding]) {
 }
 
 /// Findings about membership. `unresponsive` maps each node that did not respond to its error.
-pub fn membership_findings(members: &Members, unresponsive: &BTreeMap<u64, String>) -> Vec<NodeFinding> {
+pub(crate) fn membership_findings(members: &Members, unresponsive: &BTreeMap<u64, String>) -> Vec<NodeFinding> {
     let mut findings = Vec::new();
     let mut add = |node, severity, what: &str, why: String, advice: &str| {
         findings

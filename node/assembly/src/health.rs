@@ -87,7 +87,7 @@ impl Health {
     }
 
     /// Fails all further health checks.
-    pub fn mark_draining(&self) {
+    pub(crate) fn mark_draining(&self) {
         self.is_draining.store(true, Ordering::Release);
     }
 
@@ -108,7 +108,7 @@ impl Health {
     }
 
     /// Waits until the load balancer has seen enough failed checks. Returns at once if nothing is polling.
-    pub async fn until_out_of_rotation(&self) {
+    pub(crate) async fn until_out_of_rotation(&self) {
         while self.is_polled() && self.failed.load(Ordering::Relaxed) < FAILED_CHECKS {
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -26,7 +26,7 @@ pub const SHUTDOWN_RESERVE: Duration = Duration::from_secs(5);
 
 /// Starts a drain, moves all clients to other nodes, and waits until the load balancer has removed this node. Gives up
 /// at `deadline`, or at once if no other node is serving.
-pub async fn migrate_clients(server: &Arc<Server>, health: &Health, fleet: Option<&Fleet>, deadline: Instant) {
+pub(crate) async fn migrate_clients(server: &Arc<Server>, health: &Health, fleet: Option<&Fleet>, deadline: Instant) {
     server.begin_drain();
     if !has_successor(server) {
         return tracing::info!("no other node is serving; clients must wait until this node returns");

@@ -18,14 +18,14 @@ use smallvec::SmallVec;
 use super::{key::Key, listed_names::ListedNames};
 
 /// Approximate memory of one dentry: its slot in a table that is two thirds full.
-pub const DENTRY_BYTES: u64 = 40;
+pub(crate) const DENTRY_BYTES: u64 = 40;
 
 /// Spellings of one name share a place in the table, so their number bounds the time of a lookup.
 const SPELLINGS_MAX: usize = 16;
 
 /// The dentry limit and the hash key that all directories of a source share.
 #[derive(Debug)]
-pub struct DentryBudget {
+pub(crate) struct DentryBudget {
     /// How many more dentries may be cached.
     left: AtomicI64,
     hasher: SipHasher13,
@@ -68,7 +68,7 @@ impl DentryBudget {
 
 /// The dentries of one directory.
 #[derive(Debug)]
-pub struct DentryCache {
+pub(crate) struct DentryCache {
     entries: HashTable<Dentry>,
     listed: Option<Box<ListedNames>>,
     budget: Arc<DentryBudget>,

@@ -21,14 +21,14 @@ use super::{
 };
 
 /// The prefix of silly-rename names, which are hidden from directory listings.
-pub const SILLY_RENAME_PREFIX: &[u8] = b".nfs.forebay-";
+pub(crate) const SILLY_RENAME_PREFIX: &[u8] = b".nfs.forebay-";
 
 /// Cached pages, by directory key, version ID and cookie.
-pub type Pages = quick_cache::sync::Cache<(u128, u64, u64), PagePart, PageWeighter>;
+pub(crate) type Pages = quick_cache::sync::Cache<(u128, u64, u64), PagePart, PageWeighter>;
 
 /// Weighs a cached page by the entries that it can serve.
 #[derive(Clone, Debug)]
-pub struct PageWeighter;
+pub(crate) struct PageWeighter;
 
 impl quick_cache::Weighter<(u128, u64, u64), PagePart> for PageWeighter {
     fn weight(&self, _key: &(u128, u64, u64), part: &PagePart) -> u64 {
@@ -48,13 +48,13 @@ const TYPICAL_PAGE_BYTES: u64 = 16 << 10;
 const SORTED_MAX: usize = 64 << 10;
 
 /// Creates an empty page cache with a capacity of `bytes`.
-pub fn new_pages(bytes: u64) -> Pages {
+pub(crate) fn new_pages(bytes: u64) -> Pages {
     Pages::with_weighter(usize::try_from(bytes / TYPICAL_PAGE_BYTES).unwrap_or(usize::MAX), bytes, PageWeighter)
 }
 
 /// A page from index `from` onwards.
 #[derive(Clone, Debug)]
-pub struct PagePart {
+pub(crate) struct PagePart {
     pub page: Arc<CachedDirPage>,
     pub from: usize,
 }
@@ -85,7 +85,7 @@ pub struct CachedDirPage {
 
 /// A range of a page's entries that were all found valid.
 #[derive(Clone, Debug)]
-pub struct ValidatedRange {
+pub(crate) struct ValidatedRange {
     pub indices: Range<usize>,
     /// The stamp at the time of the validation.
     pub stamp: ValidationStamp,
@@ -99,7 +99,7 @@ pub(crate) struct OwnershipStamp(pub(crate) Option<CoherenceStamp>);
 
 /// A value that stays the same as long as no cache entry can have been invalidated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ValidationStamp {
+pub(crate) struct ValidationStamp {
     pub(crate) ownership: OwnershipStamp,
     /// The mutation sequence number, which covers mutations through this node and of objects that it owns.
     pub mutation_seq: u64,
@@ -152,7 +152,7 @@ impl CachedDirPage {
     }
 
     /// Whether an earlier validation of these entries still applies.
-    pub fn is_validated(&self, indices: &Range<usize>, stamp: ValidationStamp, now: Instant) -> bool {
+    pub(crate) fn is_validated(&self, indices: &Range<usize>, stamp: ValidationStamp, now: Instant) -> bool {
         self.validated.lock().as_ref().is_some_and(|validated| {
             let is_covered = validated.indices.start <= indices.start && indices.end <= validated.indices.end;
             is_covered && validated.stamp == stamp && now < validated.until
@@ -160,7 +160,7 @@ impl CachedDirPage {
     }
 
     /// Records that these entries are valid until `until`, as long as the stamp stays `stamp`.
-    pub fn set_validated(&self, indices: Range<usize>, stamp: ValidationStamp, until: Instant) {
+    pub(crate) fn set_validated(&self, indices: Range<usize>, stamp: ValidationStamp, until: Instant) {
         let mut validated = self.validated.lock();
         let mut merged = ValidatedRange { indices, stamp, until };
         // Clients read a page in parts, so adjacent ranges are merged.

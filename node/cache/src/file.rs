@@ -202,7 +202,7 @@ pub struct ColdState {
 
 impl CachedFile {
     /// Creates an entry from the attributes in a reply.
-    pub fn new(
+    pub(crate) fn new(
         FileIdentity { id, key, is_root }: FileIdentity,
         attributes: FileAttributes,
         stamp: RequestStamp,
@@ -416,12 +416,12 @@ impl FileState {
     }
 
     /// Whether attributes requested at `requested_at` would be fresh at `now`.
-    pub fn would_be_fresh(&self, requested_at: Instant, policy: &Policy, need: Freshness, now: Instant) -> bool {
+    pub(crate) fn would_be_fresh(&self, requested_at: Instant, policy: &Policy, need: Freshness, now: Instant) -> bool {
         requested_at >= now || now.saturating_duration_since(requested_at) < self.max_age(policy, need)
     }
 
     /// Whether the attributes may be served after a revalidation has failed.
-    pub fn is_servable(&self, policy: &Policy, now: Instant) -> bool {
+    pub(crate) fn is_servable(&self, policy: &Policy, now: Instant) -> bool {
         let allowed = self.max_age(policy, Freshness::Timeout).saturating_add(policy.serve_stale);
         !policy.serve_stale.is_zero()
             && self.asked.is_some_and(|validated_at| now.saturating_duration_since(validated_at) < allowed)
@@ -616,7 +616,7 @@ impl FileState {
     }
 
     /// The cold state, which is allocated on first use.
-    pub fn cold_mut(&mut self) -> &mut ColdState {
+    pub(crate) fn cold_mut(&mut self) -> &mut ColdState {
         self.cold.get_or_insert_default()
     }
 
@@ -634,7 +634,7 @@ impl FileState {
         self.flight.as_deref()
     }
 
-    pub fn set_flight(&mut self, flight: Option<(Instant, Flight<Validated>)>) {
+    pub(crate) fn set_flight(&mut self, flight: Option<(Instant, Flight<Validated>)>) {
         self.flight = flight.map(Box::new);
     }
 
@@ -644,7 +644,7 @@ impl FileState {
     }
 
     /// Records the directory page that listed the object, and its index there.
-    pub fn set_listed(&mut self, page: Weak<CachedDirPage>, index: u32) {
+    pub(crate) fn set_listed(&mut self, page: Weak<CachedDirPage>, index: u32) {
         if let Ok(index) = u16::try_from(index) {
             (self.listed_in, self.listed_at) = (page, index);
         }
@@ -652,7 +652,7 @@ impl FileState {
 
     /// Drops the cached metadata, so that the next access revalidates. The version ID stays, because chunks are evicted
     /// separately, by key.
-    pub fn clear_metadata(&mut self) {
+    pub(crate) fn clear_metadata(&mut self) {
         self.clear_dentries();
         self.clear_access();
         self.asked = None;

@@ -61,6 +61,7 @@ use forebay_vfs::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
+pub(crate) use self::dir_page::SILLY_RENAME_PREFIX;
 use self::{
     attributes::AttributeCache, context::Context, counters::CachedCounters, data::DataCache, directory::DirectoryCache,
     inheritance::InheritanceQueue, ownership::Standalone, prefetcher::Prefetcher, repair::Repair,
@@ -74,7 +75,6 @@ pub use self::{
         transfer::{MoveProgress, Transfers},
         transport::{ChunkPeers, ChunkRequest, PeerFetch},
     },
-    dir_page::SILLY_RENAME_PREFIX,
     file::CachedFile,
     options::CachedOptions,
     peer_service::ChunkService,
@@ -272,7 +272,7 @@ impl CachedSource {
         self.attributes.horizons.set_overlapping(overlaps);
     }
 
-    pub fn is_overlapping(&self) -> bool {
+    pub(crate) fn is_overlapping(&self) -> bool {
         self.attributes.horizons.is_overlapping()
     }
 

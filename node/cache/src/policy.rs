@@ -59,7 +59,7 @@ pub struct Policy {
 }
 
 /// The data of files up to this size is piggybacked on the lookup for an OPEN.
-pub const SMALL_FILE_MAX: u64 = forebay_store::SMALL_CHUNK_MAX as u64;
+pub(crate) const SMALL_FILE_MAX: u64 = forebay_store::SMALL_CHUNK_MAX as u64;
 
 /// The period of the one-second rule, for which one validation serves.
 pub const OPEN_VALIDITY: Duration = Duration::from_secs(1);
@@ -103,7 +103,7 @@ impl Policy {
     }
 
     /// The attribute timeout of an object that has just changed.
-    pub fn min_timeout(&self, kind: FileKind) -> Duration {
+    pub(crate) fn min_timeout(&self, kind: FileKind) -> Duration {
         if kind == FileKind::Directory { self.acdirmin } else { self.acregmin }
     }
 
@@ -117,7 +117,7 @@ impl Policy {
     }
 
     /// The maximum attribute timeout. It also caps timeouts that began under an earlier policy.
-    pub fn max_timeout(&self, kind: FileKind) -> Duration {
+    pub(crate) fn max_timeout(&self, kind: FileKind) -> Duration {
         match kind {
             FileKind::Directory => self.acdirmax.max(self.acdirmin),
             // A replaced link leads to ENOENT, which reveals nothing, so it is trusted no longer than by a client.
@@ -127,12 +127,12 @@ impl Policy {
     }
 
     /// The attribute timeout after a revalidation has found no change.
-    pub fn next_timeout(&self, kind: FileKind, timeout: Duration) -> Duration {
+    pub(crate) fn next_timeout(&self, kind: FileKind, timeout: Duration) -> Duration {
         timeout.saturating_mul(2).clamp(self.min_timeout(kind), self.max_timeout(kind))
     }
 
     /// Grows the timeout `timeout` until it exceeds `age` or reaches its maximum.
-    pub fn timeout_beyond(&self, kind: FileKind, mut timeout: Duration, age: Duration) -> Duration {
+    pub(crate) fn timeout_beyond(&self, kind: FileKind, mut timeout: Duration, age: Duration) -> Duration {
         while timeout <= age {
             let next = self.next_timeout(kind, timeout);
             if next <= timeout {
@@ -175,7 +175,7 @@ pub fn is_stable(attributes: &FileAttributes, now: i128) -> bool {
 }
 
 /// Whether the object's ctime is less than `period` before `now`, in nanoseconds since 1970.
-pub fn changed_within(attributes: &FileAttributes, period: Duration, now: i128) -> bool {
+pub(crate) fn changed_within(attributes: &FileAttributes, period: Duration, now: i128) -> bool {
     nanoseconds(attributes.changed) + period.as_nanos().cast_signed() > now
 }
 

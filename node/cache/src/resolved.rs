@@ -125,7 +125,7 @@ impl PagePart {
 
 impl ResolvedPage {
     /// The page from index `from` onwards, in the form that is cached.
-    pub fn part_from(&self, from: usize) -> PagePart {
+    pub(crate) fn part_from(&self, from: usize) -> PagePart {
         PagePart { page: self.page.clone(), from }
     }
 
@@ -141,7 +141,7 @@ impl ResolvedPage {
     }
 
     /// Whether the resolved entries begin at the start of the page.
-    pub fn starts_at_first(&self) -> bool {
+    pub(crate) fn starts_at_first(&self) -> bool {
         self.from == 0
     }
 

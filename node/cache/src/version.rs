@@ -29,7 +29,7 @@ impl Version {
         Self::Stable(VersionId(version_of(attributes)))
     }
 
-    pub fn tentative(number: u64) -> Self {
+    pub(crate) fn tentative(number: u64) -> Self {
         Self::Tentative(VersionId(number))
     }
 
@@ -44,19 +44,19 @@ impl Version {
     }
 
     /// Makes the version stable once the source's clock has advanced and the attributes are unchanged.
-    pub fn become_stable(&mut self, attributes: &FileAttributes) {
+    pub(crate) fn become_stable(&mut self, attributes: &FileAttributes) {
         debug_assert!(!self.is_stable(), "the version is already stable");
         *self = Self::stable(attributes);
     }
 
     /// Makes the version tentative, because a mutation may be in flight that leaves the attributes unchanged.
-    pub fn become_tentative(&mut self, number: u64) {
+    pub(crate) fn become_tentative(&mut self, number: u64) {
         debug_assert!(self.is_stable(), "the version is already tentative");
         *self = Self::tentative(number);
     }
 
     /// Replaces a tentative ID, because this node may have missed a mutation that left the attributes unchanged.
-    pub fn renumber(&mut self, number: u64) {
+    pub(crate) fn renumber(&mut self, number: u64) {
         debug_assert!(!self.is_stable(), "only a tentative version can be renumbered");
         *self = Self::tentative(number);
     }

@@ -161,7 +161,7 @@ impl Host for Machine {
         let (data_dir, node) = (self.data_dir.clone(), identity.node);
         let open = async move { MetadataStore::member(&data_dir, node, Grpc::new(Arc::new(connect))).await };
         let metadata = AbortOnDropHandle::new(self.leases.handle().spawn(open)).await??;
-        listener.become_node_with(identity, Arc::new(metadata.group().clone()), Some(&self.leases))?;
+        listener.become_node(identity, Arc::new(metadata.group().clone()), Some(&self.leases))?;
         Ok((metadata, client, listener.handlers().clone()))
     }
 

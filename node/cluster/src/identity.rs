@@ -48,7 +48,7 @@ const ALPN_HTTP2: &[u8] = b"h2";
 /// Validity period of the CA certificate, chosen to outlast any cluster.
 const CA_VALIDITY: Duration = Duration::from_secs(30 * 365 * 86_400);
 /// Validity period of a node certificate. Each node renews its own before it expires.
-pub const NODE_VALIDITY: Duration = Duration::from_secs(5 * 365 * 86_400);
+pub(crate) const NODE_VALIDITY: Duration = Duration::from_secs(5 * 365 * 86_400);
 /// Certificates are backdated by this much, to allow for clock skew on machines that have just booted.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(86_400);
 /// Length of a public key: an uncompressed P-256 point.
@@ -416,7 +416,7 @@ impl PeerIdentity {
     }
 
     /// Whether the certificates of a connection are those of `node`.
-    pub fn is_authenticated(&self, certificates: &[CertificateDer<'static>], node: NodeId) -> bool {
+    pub(crate) fn is_authenticated(&self, certificates: &[CertificateDer<'static>], node: NodeId) -> bool {
         self.verify_peer(Some(certificates), node)
     }
 
@@ -449,7 +449,7 @@ fn is_node(chain: &[CertificateDer<'_>], cluster: ClusterId, node: NodeId) -> bo
 ///
 /// # Errors
 /// The random number generator fails.
-pub fn unauthenticated_server() -> Result<Arc<ServerConfig>, IdentityError> {
+pub(crate) fn unauthenticated_server() -> Result<Arc<ServerConfig>, IdentityError> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     let certificate = CertificateParams::new([UNAUTHENTICATED_NAME.to_owned()])?.self_signed(&key)?;
     let secret = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
@@ -467,7 +467,7 @@ pub fn unauthenticated_server() -> Result<Arc<ServerConfig>, IdentityError> {
 ///
 /// # Errors
 /// The crypto provider does not support TLS 1.3.
-pub fn unauthenticated_client() -> Result<Arc<ClientConfig>, IdentityError> {
+pub(crate) fn unauthenticated_client() -> Result<Arc<ClientConfig>, IdentityError> {
     let provider = Arc::new(provider());
     let mut client = ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[&TLS13])?
@@ -480,7 +480,7 @@ pub fn unauthenticated_client() -> Result<Arc<ClientConfig>, IdentityError> {
 }
 
 /// The server name of a node that has no certificate yet.
-pub const UNAUTHENTICATED_NAME: &str = "node.forebay.internal";
+pub(crate) const UNAUTHENTICATED_NAME: &str = "node.forebay.internal";
 
 /// Accepts any certificate, but still verifies that the server has the matching private key.
 #[derive(Debug)]

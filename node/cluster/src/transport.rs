@@ -50,7 +50,7 @@ use tonic::{
 
 use crate::{
     chunks::{PeerMetrics, Refused},
-    control::{CallError, Control, Handler, Handlers, MESSAGE_MAX, Topic},
+    control::{CallError, Control, Handlers, MESSAGE_MAX, Topic},
     identity::{IdentityError, PeerIdentity, UNAUTHENTICATED_NAME, unauthenticated_client, unauthenticated_server},
     lease_runtime::LeaseRuntime,
     listen::{Acceptor, tune},
@@ -95,7 +95,7 @@ const JOIN_CONNECTIONS_MAX: usize = 256;
 /// Capacity of the queue of connections between the accept loop and a gRPC server.
 const ACCEPT_QUEUE: usize = 64;
 /// Length of the TLS channel binding, which ties a join HMAC to its connection.
-pub const BINDING_BYTES: usize = 32;
+pub(crate) const BINDING_BYTES: usize = 32;
 /// The exporter label of the channel binding (RFC 5705).
 const BINDING_LABEL: &[u8] = b"EXPORTER-forebay-enter";
 
@@ -178,8 +178,7 @@ struct Routes {
 }
 
 /// The server side of the control port.
-pub struct ControlListener {
-    address: SocketAddr,
+pub(crate) struct ControlListener {
     routes: Arc<RwLock<Routes>>,
     handlers: Arc<Handlers>,
     metrics: Arc<PeerMetrics>,
@@ -198,12 +197,10 @@ impl ControlListener {
         join_handler: Arc<dyn JoinHandler>,
         metrics: Arc<PeerMetrics>,
     ) -> Result<Arc<Self>, IdentityError> {
-        let address = listener.local_addr().expect("a listener has an address");
         let (connections, incoming) = mpsc::channel(ACCEPT_QUEUE);
         let routes = Routes { tls: unauthenticated_server()?, joining: connections, members: None, leases: None };
         let routes = Arc::new(RwLock::new(routes));
         let control = Self {
-            address,
             routes: routes.clone(),
             handlers: Arc::default(),
             metrics: metrics.clone(),
@@ -223,20 +220,9 @@ impl ControlListener {
         Ok(Arc::new(control))
     }
 
-    pub fn address(&self) -> SocketAddr {
-        self.address
-    }
-
-    /// Starts authenticating new connections with `identity`, and serving Raft and control RPCs to members.
-    ///
-    /// # Errors
-    /// The identity has no TLS credentials.
-    pub fn become_node(&self, identity: &PeerIdentity, raft: Arc<dyn Endpoint>) -> Result<(), IdentityError> {
-        self.become_node_with(identity, raft, None)
-    }
-
-    /// As [`ControlListener::become_node`], with a runtime for the connections of Raft and heartbeats.
-    pub(crate) fn become_node_with(
+    /// Starts authenticating new connections with `identity`, and serving Raft and control RPCs to members. `leases` is the
+    /// runtime for the connections of Raft and heartbeats.
+    pub(crate) fn become_node(
         &self,
         identity: &PeerIdentity,
         raft: Arc<dyn Endpoint>,
@@ -270,11 +256,6 @@ impl ControlListener {
     /// The request handlers, by topic.
     pub fn handlers(&self) -> &Arc<Handlers> {
         &self.handlers
-    }
-
-    /// Sets the handler of `topic`.
-    pub fn register(&self, topic: Topic, handler: Arc<dyn Handler>) {
-        self.handlers.register(topic, handler);
     }
 
     /// Stops the listener and its gRPC servers.
@@ -519,13 +500,7 @@ impl ControlChannels {
         self.channel_to(node, Arc::new(move |_| Some(address)), &self.tls)
     }
 
-    /// A channel that looks up the node's address each time it connects, and falls back to `fallback`.
-    pub fn channel_with_fallback(&self, node: NodeId, fallback: Option<SocketAddr>) -> Channel {
-        let find = self.find.clone();
-        self.channel_to(node, Arc::new(move |node| find(node).or(fallback)), &self.tls)
-    }
-
-    /// As [`ControlChannels::channel_with_fallback`], on the lease threads.
+    /// A channel on the lease threads that looks up the node's address each time it connects, and falls back to `fallback`.
     pub(crate) fn raft_channel(&self, runtime: &LeaseRuntime, node: NodeId, fallback: Option<SocketAddr>) -> Channel {
         let (find, _entered) = (self.find.clone(), runtime.handle().enter());
         self.channel_to(node, Arc::new(move |node| find(node).or(fallback)), &self.lease_tls)

@@ -98,7 +98,7 @@ impl GrantHolder {
 
     /// Switches to a new ring and drops the grants of moved files, or all grants if a ring was skipped. Only afterwards
     /// may a heartbeat acknowledge the ring.
-    pub fn ring_changed(&mut self, ring: Ownership) {
+    pub(crate) fn ring_changed(&mut self, ring: Ownership) {
         if ring.epoch <= self.epoch() {
             return;
         }
@@ -145,14 +145,14 @@ impl GrantHolder {
     }
 
     /// Returns the number of the request that obtained the file's grant, if the grant is valid.
-    pub fn valid_grant(&self, file: FileKey, now: u64) -> Option<u64> {
+    pub(crate) fn valid_grant(&self, file: FileKey, now: u64) -> Option<u64> {
         let grant = self.grants.get(&file)?;
         let lease = self.leases.get(&grant.owner)?;
         (lease.incarnation == grant.incarnation && now < lease.until).then_some(grant.number)
     }
 
     /// Whether this node has an unexpired peer lease from `owner`.
-    pub fn has_peer_lease(&self, owner: NodeId, now: u64) -> bool {
+    pub(crate) fn has_peer_lease(&self, owner: NodeId, now: u64) -> bool {
         self.leases.get(&owner).is_some_and(|lease| now < lease.until)
     }
 
@@ -214,7 +214,7 @@ impl GrantHolder {
     }
 
     /// Invalidates a file's grant. Returns a number higher than that of every request whose grant is now void.
-    pub fn drop_grant(&mut self, file: FileKey) -> u64 {
+    pub(crate) fn drop_grant(&mut self, file: FileKey) -> u64 {
         self.invalidate(file);
         self.next_number()
     }
@@ -226,7 +226,7 @@ impl GrantHolder {
     }
 
     /// Returns a number that is unique among this node's requests and mutations.
-    pub fn next_number(&mut self) -> u64 {
+    pub(crate) fn next_number(&mut self) -> u64 {
         self.number += 1;
         self.number
     }

@@ -46,7 +46,6 @@ use forebay_meta::state::{FileKey, NodeId};
 use forebay_vfs::{FileAttributes, ObjectId, SourceError};
 use tokio::sync::watch;
 
-pub use super::remote_intent::INTENT_TIMEOUT;
 use super::{
     coherence::{Coherence, Route},
     messages::{FileRequest, NameResolution, Response},

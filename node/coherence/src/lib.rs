@@ -47,7 +47,7 @@ pub use version_pair::Inheritance;
 pub use writer::Writer;
 
 /// Interval at which a grant holder renews its peer leases.
-pub const HEARTBEAT_MS: u64 = 1_000;
+pub(crate) const HEARTBEAT_MS: u64 = 1_000;
 /// Interval at which leases are checked and former owners are polled for the handoff.
 pub const TICK_MS: u64 = 100;
 /// Lifetime of a write intent. Afterwards the file owner ends it with an unknown outcome.

@@ -181,7 +181,7 @@ impl Owner {
     }
 
     /// Ends the node lease, because the metadata store declared the node failed or the node gave the lease up.
-    pub fn lease_lost(&mut self) {
+    pub(crate) fn lease_lost(&mut self) {
         self.lease_until = 0;
         self.writer.lease_lost();
     }
@@ -201,7 +201,7 @@ impl Owner {
     /// `former` are the possible former owners whose leases may still last: all nodes that have neither failed nor
     /// left. This node also waits for itself, because its grant holders may have missed that a file moved away and
     /// back.
-    pub fn ring_changed(&mut self, ring: Ownership, former: &BTreeSet<NodeId>) {
+    pub(crate) fn ring_changed(&mut self, ring: Ownership, former: &BTreeSet<NodeId>) {
         if ring.epoch <= self.ring.epoch {
             return;
         }
@@ -248,7 +248,7 @@ impl Owner {
     }
 
     /// Stops waiting for a node that the metadata store declared failed. None of its grants is valid.
-    pub fn node_failed(&mut self, node: NodeId) {
+    pub(crate) fn node_failed(&mut self, node: NodeId) {
         self.pending_handoffs.remove(&node);
     }
 
@@ -277,7 +277,7 @@ impl Owner {
 
     /// Returns for how many milliseconds a file of this node has been unchanged, or `None` if it cannot be delegated
     /// now.
-    pub fn can_delegate(&mut self, file: FileKey, now: u64) -> Option<u64> {
+    pub(crate) fn can_delegate(&mut self, file: FileKey, now: u64) -> Option<u64> {
         let is_eligible = self.can_serve(file, now) && self.check_ownership(file).is_ok();
         match is_eligible {
             // Before the ring has converged, another node may have owned the file recently.
@@ -288,23 +288,23 @@ impl Owner {
     }
 
     /// Whether another node has a valid grant for the file.
-    pub fn has_grants(&self, file: FileKey, now: u64) -> bool {
+    pub(crate) fn has_grants(&self, file: FileKey, now: u64) -> bool {
         let has_lease = |node: &NodeId| self.leases.get(node).is_some_and(|lease| now < lease.until);
         self.files.get(&file).is_some_and(|state| state.holders.iter().any(has_lease))
     }
 
     /// Records the start of a handover of delegation records, for which the handoff waits.
-    pub fn begin_handover(&mut self) {
+    pub(crate) fn begin_handover(&mut self) {
         self.handovers = self.handovers.saturating_add(1);
     }
 
     /// Records the end of a handover of delegation records.
-    pub fn end_handover(&mut self) {
+    pub(crate) fn end_handover(&mut self) {
         self.handovers = self.handovers.saturating_sub(1);
     }
 
     /// The mutation of a file that is in flight.
-    pub fn mutation_in_flight(&self, file: FileKey) -> Option<MutationId> {
+    pub(crate) fn mutation_in_flight(&self, file: FileKey) -> Option<MutationId> {
         self.files.get(&file).and_then(|state| state.mutation)
     }
 
@@ -346,7 +346,7 @@ impl Owner {
     }
 
     /// Whether this is the node's first process.
-    pub fn is_first_boot(&self) -> bool {
+    pub(crate) fn is_first_boot(&self) -> bool {
         !self.has_earlier_boot
     }
 
@@ -433,7 +433,7 @@ impl Owner {
     }
 
     /// Whether a mutation still waits for this holder to acknowledge the invalidation.
-    pub fn waits_for(&self, id: MutationId, holder: NodeId) -> bool {
+    pub(crate) fn waits_for(&self, id: MutationId, holder: NodeId) -> bool {
         self.mutations.get(&id).is_some_and(|mutation| mutation.waiting.contains(&holder))
     }
 

@@ -9,7 +9,7 @@ use forebay_vfs::ObjectId;
 use crate::{INTENT_TIMEOUT_MS, PEER_LEASE_MS, owner::IntentId};
 
 /// Time after which another node's write intent expires.
-pub const INTENT_TIMEOUT: Duration = Duration::from_millis(INTENT_TIMEOUT_MS);
+pub(crate) const INTENT_TIMEOUT: Duration = Duration::from_millis(INTENT_TIMEOUT_MS);
 
 /// Identifies another node's write intent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

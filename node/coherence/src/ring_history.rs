@@ -144,7 +144,7 @@ impl RingHistory {
     }
 
     /// The owners of a stripe in former rings, newest first, possibly with duplicates.
-    pub fn former_owners(&self, key: FileKey, stripe: Stripe) -> impl Iterator<Item = NodeId> + '_ {
+    pub(crate) fn former_owners(&self, key: FileKey, stripe: Stripe) -> impl Iterator<Item = NodeId> + '_ {
         self.former.iter().rev().map(move |ring| ring.stripe_owner(key, stripe))
     }
 

@@ -61,7 +61,7 @@ impl Writer {
     }
 
     /// Records that the write intent was requested no earlier than `requested_at`, which determines its expiry.
-    pub fn set_intent_start(&mut self, number: u64, requested_at: u64) {
+    pub(crate) fn set_intent_start(&mut self, number: u64, requested_at: u64) {
         if let Some(write) = self.writes.get_mut(&number) {
             write.intent_expiry = requested_at + INTENT_TIMEOUT_MS - DRIFT_MS;
         }
@@ -69,13 +69,13 @@ impl Writer {
 
     /// Whether the write intent is still valid, so that the client may get its reply without an RPC to the file owner.
     /// While this node has its lease, no other node takes the file over before this node has seen the new ring.
-    pub fn is_intent_valid(&self, number: u64, now: u64) -> bool {
+    pub(crate) fn is_intent_valid(&self, number: u64, now: u64) -> bool {
         let is_valid = |write: &OutstandingWrite| !write.moved && !write.is_orphaned && now < write.intent_expiry;
         self.has_lease(now) && self.writes.get(&number).is_some_and(is_valid)
     }
 
     /// Reuses the intent for another mutation of the same object. Returns `false` if it is no longer valid.
-    pub fn reuse_intent(&mut self, number: u64, now: u64) -> bool {
+    pub(crate) fn reuse_intent(&mut self, number: u64, now: u64) -> bool {
         let is_valid = self.is_intent_valid(number, now);
         if let Some(write) = self.writes.get_mut(&number).filter(|_| is_valid) {
             write.is_executed = false;

@@ -383,7 +383,7 @@ pub(super) fn print_failure(failure: &Failure) {
 ///
 /// # Errors
 /// There was at least one failure.
-pub fn check_failures(report: &Report) -> anyhow::Result<()> {
+pub(crate) fn check_failures(report: &Report) -> anyhow::Result<()> {
     report.failures.iter().for_each(print_failure);
     let (failed, listed) = (report.totals.failed, report.failures.len() as u64);
     match failed {
@@ -394,7 +394,7 @@ pub fn check_failures(report: &Report) -> anyhow::Result<()> {
 }
 
 /// A suffix for a summary that counts files that disappeared, if any did.
-pub fn vanished_suffix(totals: &Totals) -> String {
+pub(crate) fn vanished_suffix(totals: &Totals) -> String {
     match totals.vanished {
         0 => String::new(),
         count => format!(", {count} disappeared during the operation"),

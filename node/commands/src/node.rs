@@ -15,7 +15,7 @@ const ERROR_BODY_MAX: u64 = 64 << 10;
 ///
 /// # Errors
 /// The status is not 200. The message is the response body, `body`.
-pub fn check_status(code: i32, body: impl Read) -> anyhow::Result<()> {
+pub(crate) fn check_status(code: i32, body: impl Read) -> anyhow::Result<()> {
     if code == 200 {
         return Ok(());
     }
@@ -77,7 +77,7 @@ impl Node {
     ///
     /// # Errors
     /// The token cannot be read.
-    pub fn action_request(
+    pub(crate) fn action_request(
         &self,
         request: fn(String) -> minreq::Request,
         path: &str,

@@ -16,9 +16,9 @@ use serde::{Deserialize, Deserializer};
 use super::{ConfigError, ExportSettings, SourceConfig, choice, in_range, text};
 
 /// Default address for control traffic between nodes, which is everything except chunks.
-pub const DEFAULT_CONTROL: &str = "[::]:2051";
+pub(crate) const DEFAULT_CONTROL: &str = "[::]:2051";
 /// Default address for chunk transfers between nodes.
-pub const DEFAULT_PEER: &str = "[::]:2050";
+pub(crate) const DEFAULT_PEER: &str = "[::]:2050";
 /// Three voters tolerate one failure.
 const DEFAULT_VOTERS: u32 = 3;
 /// Less than the two minutes between a Spot notice and the instance's termination.

@@ -28,7 +28,7 @@ use std::{fmt::Write as _, path::Path};
 pub use admin::{ADMIN_TOKEN_VARIABLE, admin_token};
 pub use backup::{BackupConfig, BackupFlags};
 pub use client_rules::{ClientRules, changed_options};
-pub use cluster::{ClusterFlags, DEFAULT_CONTROL, DEFAULT_PEER, refuse_local};
+pub use cluster::{ClusterFlags, refuse_local};
 pub use export::{ExportSettings, RemoteSettings, Server, SourceConfig};
 pub use options::{FileExport, Options};
 pub use settings::{AdminReads, CacheSettings, Rebalance, Settings};
@@ -36,15 +36,15 @@ pub use tls::{SourceTls, TlsConfig, TlsFlags};
 pub use trace::TraceFlags;
 
 /// NFS on every address of both families.
-pub const DEFAULT_LISTEN: &str = "[::]:2049";
+pub(crate) const DEFAULT_LISTEN: &str = "[::]:2049";
 /// Only this machine.
 pub const DEFAULT_ADMIN: &str = "127.0.0.1:9049";
 /// Where packages keep state.
 pub const DEFAULT_DATA_DIR: &str = "/var/lib/forebay";
 /// RFC 8881 leaves the lease time to the server. Linux clients renew after two thirds of it.
-pub const DEFAULT_LEASE_SECONDS: u32 = 60;
+pub(crate) const DEFAULT_LEASE_SECONDS: u32 = 60;
 /// Default maximum number of slots per session.
-pub const DEFAULT_SLOTS: u32 = 128;
+pub(crate) const DEFAULT_SLOTS: u32 = 128;
 
 /// An invalid configuration, as a message for the operator.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]

@@ -37,7 +37,7 @@ pub(crate) fn line_of(text: &str, at: usize) -> usize {
 }
 
 /// Describes a misleading character or a Markdown fence on a line (counted from 1), as pasted from a web page.
-pub fn lookalike(text: &str, line: usize) -> Option<String> {
+pub(crate) fn lookalike(text: &str, line: usize) -> Option<String> {
     let written = text.lines().nth(line.checked_sub(1)?)?;
     if written.trim_start().starts_with("```") {
         return Some(format!("line {line} is a Markdown code fence: remove it"));

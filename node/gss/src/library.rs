@@ -359,7 +359,7 @@ impl Handle {
     }
 
     /// Produces the next token for a service. `token` is the service's reply to the previous one, or empty at first.
-    pub fn initiate(
+    pub(crate) fn initiate(
         partial: Option<Self>,
         credentials: &Credentials,
         service: &Name,

@@ -50,7 +50,7 @@ pub struct Rankings {
 }
 
 /// Orders by the largest share that an item has of all operations, all bytes or all waiting time, and keeps `limit`.
-pub fn keep_busiest<T>(items: &mut Vec<T>, limit: usize, usage: impl Fn(&T) -> Usage<f64>) {
+pub(crate) fn keep_busiest<T>(items: &mut Vec<T>, limit: usize, usage: impl Fn(&T) -> Usage<f64>) {
     let amounts = |item: &T| {
         let usage = usage(item);
         [usage.operations, usage.read_bytes + usage.written_bytes, usage.waited_us]

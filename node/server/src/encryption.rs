@@ -40,7 +40,7 @@ impl TlsIdentity {
     }
 
     /// Extracts the names from a verified certificate chain.
-    pub fn from_chain(chain: &[CertificateDer<'_>]) -> Self {
+    pub(crate) fn from_chain(chain: &[CertificateDer<'_>]) -> Self {
         let certificate = chain.first().and_then(|first| EndEntityCert::try_from(first).ok());
         Self::new(certificate.iter().flat_map(|certificate| certificate.valid_dns_names()).take(NAMES_MAX))
     }
@@ -50,7 +50,7 @@ impl TlsIdentity {
     }
 
     /// Whether a name matches `pattern`. The wildcard in `*.farm.example` matches exactly one label.
-    pub fn matches_name(&self, pattern: &str) -> bool {
+    pub(crate) fn matches_name(&self, pattern: &str) -> bool {
         let matches = |name: &String| match pattern.strip_prefix("*.") {
             Some(domain) => name.split_once('.').is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(domain)),
             None => name.eq_ignore_ascii_case(pattern),
@@ -77,7 +77,7 @@ fn suffix_offset(name: &[u8]) -> Option<usize> {
 
 /// Appends the connection's TLS identity to an owner string. If two mounts got the same names, Linux would treat them
 /// as one client and use the first mount's connection for both, sending data unencrypted that should be encrypted.
-pub fn qualify_owner(owner: &[u8], tls: Option<&TlsIdentity>) -> Vec<u8> {
+pub(crate) fn qualify_owner(owner: &[u8], tls: Option<&TlsIdentity>) -> Vec<u8> {
     let suffix = match tls {
         Some(tls) => &*tls.suffix,
         // An unencrypted client must not be able to imitate the suffix.
@@ -90,13 +90,13 @@ pub fn qualify_owner(owner: &[u8], tls: Option<&TlsIdentity>) -> Vec<u8> {
 }
 
 /// Returns the TLS suffix of a client owner. See [`suffix_matches`].
-pub fn owner_suffix(name: &[u8]) -> Option<Box<[u8]>> {
+pub(crate) fn owner_suffix(name: &[u8]) -> Option<Box<[u8]>> {
     suffix_offset(name).map(|at| name[at..].into())
 }
 
 /// Whether a connection's TLS identity matches a client's suffix. The check is needed because session IDs are
 /// guessable.
-pub fn suffix_matches(suffix: Option<&[u8]>, tls: Option<&TlsIdentity>) -> bool {
+pub(crate) fn suffix_matches(suffix: Option<&[u8]>, tls: Option<&TlsIdentity>) -> bool {
     suffix == tls.map(|tls| tls.suffix.as_bytes())
 }
 

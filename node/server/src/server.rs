@@ -12,7 +12,13 @@ pub mod inspection;
 pub(crate) mod locks;
 mod services;
 
-use std::{sync::{Arc, LazyLock, Weak, atomic::{AtomicBool, AtomicU64, Ordering}}, time::{Duration, Instant}};
+use std::{
+    sync::{
+        Arc, LazyLock, Weak,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
 
 pub(crate) use self::services::ClusterServices;
 pub use self::services::Security;
@@ -259,7 +265,7 @@ impl Server {
     }
 
     /// Whether clients keep their state across a failover without reclaiming it.
-    pub fn adopts_clients(&self) -> bool {
+    pub(crate) fn adopts_clients(&self) -> bool {
         self.options.failover != Failover::Reclaim
     }
 
@@ -293,7 +299,7 @@ impl Server {
     }
 
     /// The limits of a session's fore channel.
-    pub fn channel_limits(&self) -> ChannelLimits {
+    pub(crate) fn channel_limits(&self) -> ChannelLimits {
         let (record, operations) = (RECORD_MAX, OPERATIONS_MAX);
         ChannelLimits { record, cached: CACHED_REPLY_MAX, operations, slots: self.options.slots }
     }
@@ -315,7 +321,7 @@ impl Server {
 
     /// Returns a unique session ID. It consists of the boot epoch, by which any node finds the home node, the lower
     /// half of the client ID, which helps in reading traces, and a counter.
-    pub fn new_session_id(&self, client: ClientId) -> SessionId {
+    pub(crate) fn new_session_id(&self, client: ClientId) -> SessionId {
         let number = u128::from(self.next_session.fetch_add(1, Ordering::Relaxed));
         let id = u128::from(self.epoch) << 96 | u128::from(client.0 & 0xffff_ffff) << 64 | number;
         SessionId(id.to_be_bytes())
@@ -332,7 +338,7 @@ impl Server {
     }
 
     /// Changes the write verifier, so that clients resend unstable data that may have been lost.
-    pub fn bump_write_verifier(&self) {
+    pub(crate) fn bump_write_verifier(&self) {
         self.write_verifier.fetch_add(1, Ordering::Relaxed);
     }
 

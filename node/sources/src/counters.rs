@@ -284,10 +284,6 @@ impl SourceCounters {
         (!connection.up.load(Ordering::Relaxed)).then(|| down_since.elapsed())
     }
 
-    pub fn set_up(&self, up: bool) {
-        self.connection.read().set_up(up);
-    }
-
     /// Records a new connection.
     pub fn connected(&self) {
         self.connection.read().connected();
@@ -393,7 +389,7 @@ mod tests {
         one.ended(Kind::Read, Duration::from_micros(20), true);
         one.retried(Kind::Write);
         one.read(4096);
-        two.set_up(true);
+        two.connection.read().set_up(true);
         let snapshot = one.snapshot();
         let read = snapshot.kind(Kind::Read);
         assert_eq!((read.calls, read.errors, read.exec), (2, 1, Duration::from_micros(100)));

@@ -3,7 +3,7 @@
 //! A key always identifies the same content, unless [`super::Cache::replace_in_ram`] replaces it.
 
 /// Maximum chunk length in bytes. Callers use 1 MiB; the index has 24 bits for a length.
-pub const CHUNK_MAX: usize = 8 << 20;
+pub(crate) const CHUNK_MAX: usize = 8 << 20;
 
 /// Identifies a chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, PartialOrd, Ord)]

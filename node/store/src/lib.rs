@@ -42,7 +42,8 @@ mod weight;
 pub use claim::{Claim, StoredChunk};
 pub use fetch_memory::FetchMemory;
 use inherited::{Inherited, MARKER_INDEX};
-pub use key::{CHUNK_MAX, ChunkKey, Fill, Placement, Present, Removed, ResidentChunk, Tier};
+pub(crate) use key::CHUNK_MAX;
+pub use key::{ChunkKey, Fill, Placement, Present, Removed, ResidentChunk, Tier};
 use metrics::CacheMetrics;
 use ram::{Evicted, Notice, Ram};
 use store::{
@@ -61,7 +62,7 @@ pub use store::{
 use stores::{Common, Stores};
 
 /// Maximum concurrent device reads. Further reads wait, since a deeper queue would not be faster.
-pub const CONCURRENT_READS_MAX: usize = 64;
+pub(crate) const CONCURRENT_READS_MAX: usize = 64;
 /// Default size of the write queue in bytes.
 pub const QUEUE_BYTES: u64 = 64 << 20;
 /// The devices divide the write queue, but none gets less than this.
@@ -490,8 +491,9 @@ impl Cache {
         self.pin(file, pinned.then_some(0), None).await
     }
 
-    /// As [`Cache::pin_file`], or with `part` as [`Cache::pin_part`]. A `label` other than 0 replaces the pin's label,
-    /// by which [`Cache::pinned_as`] finds it.
+    /// As [`Cache::pin_file`]. With `part`, it pins the future chunks and the present ones whose index `part` accepts, and
+    /// unpins the others until a restart. A `label` other than 0 replaces the pin's label, by
+    /// which [`Cache::pinned_as`] finds it.
     ///
     /// # Errors
     /// As [`Cache::pin_file`].
@@ -536,15 +538,7 @@ impl Cache {
         Ok(())
     }
 
-    /// Pins a file's future chunks, and the present ones whose index `part` accepts. It unpins the others, until a restart.
-    ///
-    /// # Errors
-    /// As [`Cache::pin_file`].
-    pub async fn pin_part(&self, file: u128, part: &(dyn Fn(u32) -> bool + Sync)) -> Result<(), PinLimit> {
-        self.pin(file, Some(0), Some(part)).await
-    }
-
-    /// Whether the file's pin is from [`Cache::pin_part`]. Its other chunks should then not be written to the device.
+    /// Whether the file's pin has a `part`. Its other chunks should then not be written to the device.
     pub fn is_partly_pinned(&self, file: u128) -> bool {
         self.stores.running().any(|store| store.is_partly_pinned(file))
     }
@@ -637,11 +631,6 @@ impl Cache {
             degraded: snapshot.degraded,
             exports: usage.exports,
         }
-    }
-
-    /// Memory used by the store's index, in bytes. Traverses the index.
-    pub fn index_memory(&self) -> usize {
-        self.stores.running().map(|store| store.index_memory()).sum()
     }
 
     /// Writes the queued chunks, seals the log so that the next start is fast, and stops the writer thread. Chunks

@@ -22,7 +22,7 @@ use super::{
     unread::Unread,
 };
 
-pub use super::weight::weight_of;
+pub(crate) use super::weight::weight_of;
 
 /// Minimum shard size. A shard must hold many 1 MiB chunks, or eviction would be close to random.
 const SHARD_MIN: u64 = 256 << 20;
@@ -347,7 +347,7 @@ impl Ram {
     }
 
     /// Removes evicted chunks from the per-file lists, and returns their number.
-    pub fn finish_eviction(&self, evicted: Evicted) -> u64 {
+    pub(crate) fn finish_eviction(&self, evicted: Evicted) -> u64 {
         let mut count = 0;
         for (key, _) in &evicted.0 {
             let mut files = self.files(key.file).lock();

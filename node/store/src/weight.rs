@@ -8,7 +8,7 @@ const HEADER_BYTES: u64 = 4 << 10;
 
 /// Estimates the memory that a chunk of `length` bytes uses. Its buffer is slightly longer than the data, and the
 /// allocator rounds that up. Measured with mimalloc: a factor of 1.17 for 1 MiB chunks.
-pub const fn weight_of(length: u64) -> u64 {
+pub(crate) const fn weight_of(length: u64) -> u64 {
     let (rounded, buffer) = (length + length / 6, length + HEADER_BYTES);
     let slices = if buffer > SLICE_BYTES { buffer.next_multiple_of(SLICE_BYTES) } else { 0 };
     ENTRY_OVERHEAD + if slices > rounded { slices } else { rounded }

@@ -32,7 +32,7 @@ pub enum Acl {
 
 /// The subject of an NFSv4 entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Who {
+pub(crate) enum Who {
     Owner,
     OwningGroup,
     Everyone,

@@ -15,6 +15,6 @@ procedures! { PROGRAM, VERSION;
 }
 
 /// `sm_stat_res`: 0 for success, and the state number.
-pub type StatResult = (u32, u32);
+pub(crate) type StatResult = (u32, u32);
 
 impl ProcedureResult for StatResult {}

@@ -134,11 +134,6 @@ impl Bitmap {
     pub fn is_empty(&self) -> bool {
         *self == Self::EMPTY
     }
-
-    /// Returns the first word, for small sets such as IO_ADVISE hints.
-    pub fn first_word(&self) -> u32 {
-        self.words[0]
-    }
 }
 
 impl Xdr for Bitmap {

@@ -132,7 +132,6 @@ pub struct AuthStatus(pub u32);
 
 impl AuthStatus {
     pub const BAD_CREDENTIAL: Self = Self(1);
-    pub const BAD_VERIFIER: Self = Self(3);
     /// Flavour too weak for this server.
     pub const TOO_WEAK: Self = Self(5);
     /// RPCSEC_GSS: the context is unknown, so the client must create a new one.

@@ -13,4 +13,4 @@ pub use message::{
 pub use record::{RecordError, RecordReader, marker};
 
 /// The only supported RPC version.
-pub const RPC_VERSION: u32 = 2;
+pub(crate) const RPC_VERSION: u32 = 2;

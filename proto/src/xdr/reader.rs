@@ -116,17 +116,4 @@ impl Reader {
         self.position = padded;
         Ok(data)
     }
-
-    /// Like `opaque`, but borrows the bytes and so avoids updating a reference count.
-    pub fn opaque_slice(&mut self, max: usize) -> Result<&[u8], XdrError> {
-        let length = self.length(max)?;
-        let start = self.position;
-        let end = start.checked_add(length).ok_or(XdrError::Truncated)?;
-        let padded = end.checked_next_multiple_of(4).ok_or(XdrError::Truncated)?;
-        if padded > self.bytes.len() {
-            return Err(XdrError::Truncated);
-        }
-        self.position = padded;
-        Ok(&self.bytes[start..end])
-    }
 }

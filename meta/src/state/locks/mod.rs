@@ -255,14 +255,6 @@ impl Locks {
         self.edit(file, changes, |edit| edit.remove_waiter(owner));
     }
 
-    /// Returns an open-owner's deny mode, including that reserved under its former client IDs.
-    pub fn deny_mode(&self, file: FileKey, owner: &StateOwner) -> u8 {
-        let Some(locks) = self.file(file) else { return 0 };
-        let of = |clientid| locks.shares.get(&StateOwner { clientid, name: owner.name.clone() });
-        let all = self.former_ids(owner.clientid).iter().chain([&owner.clientid]);
-        all.filter_map(|clientid| of(*clientid)).fold(0, |deny, mode| deny | mode.deny)
-    }
-
     /// Returns the previous client ID of a client that may reclaim.
     pub fn previous_clientid(&self, clientid: u64) -> Option<u64> {
         self.inherited.get(&clientid)?.last().copied()

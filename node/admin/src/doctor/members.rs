@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 
 use super::{ClusterDiagnosis, Diagnosis, NodeActivity, NodeFinding};
 use crate::cluster::Members;
-pub use crate::membership_findings::{membership_findings, sort};
+pub(crate) use crate::membership_findings::membership_findings;
+pub use crate::membership_findings::sort;
 
 /// All findings, most severe first. `members` is `None` for a standalone node.
-pub fn gather(members: Option<&Members>, results: BTreeMap<u64, Result<Diagnosis, String>>) -> ClusterDiagnosis {
+pub(crate) fn gather(members: Option<&Members>, results: BTreeMap<u64, Result<Diagnosis, String>>) -> ClusterDiagnosis {
     let unresponsive =
         results.iter().filter_map(|(node, result)| Some((*node, result.as_ref().err()?.clone()))).collect();
     let mut findings = members.map_or_else(Vec::new, |members| membership_findings(members, &unresponsive));

@@ -180,7 +180,7 @@ fn certificate_sample<'a>(
 }
 
 /// Samples the TLS configuration for the exports that are configured at startup.
-pub fn certificates_at_start(state: &Admin) -> CertificateSample {
+pub(crate) fn certificates_at_start(state: &Admin) -> CertificateSample {
     certificate_sample(state, state.configured.iter().map(|export| (&export.name, &export.options)))
 }
 
@@ -234,7 +234,7 @@ fn nfs_sample(state: &Admin) -> NfsSample {
     }
 }
 
-pub fn process_now() -> ProcessSample {
+pub(crate) fn process_now() -> ProcessSample {
     let status = Process::myself().and_then(|process| process.status());
     ProcessSample {
         cpu_s: cpu_now(),
@@ -245,7 +245,7 @@ pub fn process_now() -> ProcessSample {
 }
 
 /// Seconds of CPU that the process has used.
-pub fn cpu_now() -> f64 {
+pub(crate) fn cpu_now() -> f64 {
     let ticks = Process::myself().and_then(|process| process.stat()).map_or(0, |stat| stat.utime + stat.stime);
     ticks as f64 / procfs::ticks_per_second() as f64
 }

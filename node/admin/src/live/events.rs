@@ -52,13 +52,13 @@ pub struct Event {
 }
 
 /// Whether the invalidation rate amounts to a storm, with hysteresis. `was`: the previous result.
-pub fn is_stormy(was: bool, invalidations_per_second: f64) -> bool {
+pub(crate) fn is_stormy(was: bool, invalidations_per_second: f64) -> bool {
     invalidations_per_second >= if was { STORM_END_RATE } else { STORM_START_RATE }
 }
 
 /// A debounced counter, whose value is reported once it has stopped growing.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Debouncer {
+pub(crate) struct Debouncer {
     latest: u64,
     unchanged: u32,
     reported: u64,

@@ -60,7 +60,7 @@ const RANKINGS: Query = Query::Rankings { limit: 3 * BUSIEST_SHOWN };
 
 /// The state behind the live view.
 #[derive(Debug)]
-pub struct Live {
+pub(crate) struct Live {
     pub(super) admin: Admin,
     started: Instant,
     recorded: Mutex<Recorded>,

@@ -11,7 +11,7 @@ use forebay_server::slowest::WINDOW_MS;
 use super::view::{ExportView, History};
 
 /// A step of the history.
-pub const STEP_MS: u64 = 5_000;
+pub(crate) const STEP_MS: u64 = 5_000;
 const STEPS: u64 = WINDOW_MS / STEP_MS;
 /// A step is reported only once all nodes have a sample after its end. Otherwise the last bar would grow later.
 const LAG_MS: u64 = 1_500;
@@ -97,7 +97,7 @@ impl Recorder {
     }
 
     /// The growth of the totals over the whole window.
-    pub fn in_window(&self) -> Sums {
+    pub(crate) fn in_window(&self) -> Sums {
         self.growth(WINDOW_MS).0
     }
 
@@ -164,7 +164,7 @@ impl Exports {
     }
 
     /// Bytes served per export over about the whole window, ordered by name.
-    pub fn in_window(&self) -> Vec<ExportView> {
+    pub(crate) fn in_window(&self) -> Vec<ExportView> {
         let Some((_, oldest)) = self.minutes.front() else { return Vec::new() };
         let view = |(name, served): (&String, &Tiers<u64>)| {
             let before = oldest.get(name).copied().unwrap_or_default();

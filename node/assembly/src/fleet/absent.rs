@@ -37,11 +37,11 @@ impl Fleet {
         match *self {}
     }
 
-    pub fn mark_draining(&self) {
+    pub(crate) fn mark_draining(&self) {
         match *self {}
     }
 
-    pub async fn until_out_of_rotation(&self) {
+    pub(crate) async fn until_out_of_rotation(&self) {
         match *self {}
     }
 

@@ -73,12 +73,12 @@ impl Fleet {
     }
 
     /// Notifies the controller that the node is draining.
-    pub fn mark_draining(&self) {
+    pub(crate) fn mark_draining(&self) {
         self.controller.mark_draining();
     }
 
     /// Waits until the load balancer no longer sends clients here, as far as it can be queried.
-    pub async fn until_out_of_rotation(&self) {
+    pub(crate) async fn until_out_of_rotation(&self) {
         self.controller.until_out_of_rotation().await;
     }
 

@@ -35,7 +35,7 @@ impl Table {
         Self(Files::with(objects, objects as u64, quick_cache::UnitWeighter, hasher, InUse))
     }
 
-    pub fn set_capacity(&self, objects: usize) {
+    pub(crate) fn set_capacity(&self, objects: usize) {
         self.0.set_capacity(objects as u64);
     }
 
@@ -65,7 +65,7 @@ impl Table {
     }
 
     /// Removes an entry unless it is in use. Returns whether it was removed.
-    pub fn remove_unused(&self, key: u128) -> bool {
+    pub(crate) fn remove_unused(&self, key: u128) -> bool {
         self.0.remove_if(&Key::from(key), |file| Arc::strong_count(file) == 1).is_some()
     }
 

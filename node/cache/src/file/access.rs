@@ -95,7 +95,7 @@ impl FileState {
     }
 
     /// Caches a user's access mask in the entry itself, and evicts the oldest if that is full.
-    pub fn set_access(&mut self, user: u64, mask: AccessMask, requested_at: CoarseTime) {
+    pub(crate) fn set_access(&mut self, user: u64, mask: AccessMask, requested_at: CoarseTime) {
         let entries = self.access.get_or_insert_default();
         entries.recent.retain(|(cached_user, _)| *cached_user != user);
         if entries.recent.len() == ACCESS_ENTRIES_MAX {

@@ -44,7 +44,7 @@ impl FileState {
 
     /// Whether the mutation `ticket` is the only change since the last validation: no other one overlapped with it, and
     /// the pre-operation change attribute `before` equals the cached one.
-    pub fn is_only_mutation(&self, ticket: u64, before: Option<u64>) -> bool {
+    pub(crate) fn is_only_mutation(&self, ticket: u64, before: Option<u64>) -> bool {
         self.changing == 1 && self.epoch == ticket && self.asked.is_some() && before == Some(self.attributes.change)
     }
 

@@ -23,7 +23,7 @@ impl FileState {
         self.cold.as_ref()?.dentries.as_ref()?.get(name)
     }
 
-    pub fn set_name(&mut self, name: &[u8], target: Option<u128>) {
+    pub(crate) fn set_name(&mut self, name: &[u8], target: Option<u128>) {
         if let Some(dentries) = self.dentries() {
             dentries.set(name, target);
         }

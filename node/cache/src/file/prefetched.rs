@@ -48,7 +48,7 @@ impl FileState {
     }
 
     /// Records that a chunk was fetched before its first read.
-    pub fn set_unread(&mut self, index: u32) {
+    pub(crate) fn set_unread(&mut self, index: u32) {
         self.mark_unread(index, Blocks::ALL, None);
     }
 
@@ -73,7 +73,7 @@ impl FileState {
     }
 
     /// Clears a chunk's unread mark and returns whether it was set.
-    pub fn take_unread(&mut self, index: u32) -> bool {
+    pub(crate) fn take_unread(&mut self, index: u32) -> bool {
         self.cold.as_mut().is_some_and(|cold| cold.unread.extract_if(.., |it| it.index == index).count() > 0)
     }
 

@@ -42,7 +42,7 @@ pub struct RequestStamp {
 
 impl RequestStamp {
     /// Records the origin of the reply. A file owner's reply is backdated by the age that it reports.
-    pub fn with_origin(self, source: &AttributeSource) -> Self {
+    pub(crate) fn with_origin(self, source: &AttributeSource) -> Self {
         match source {
             AttributeSource::Source => self,
             AttributeSource::Tentative => Self { origin: ReplyOrigin::Tentative, ..self },

@@ -28,7 +28,7 @@ const LEAD_TIME_MAX: Duration = OPEN_VALIDITY.checked_div(2).expect("two is not 
 
 /// The current sequence of opens in a listing.
 #[derive(Debug, Default)]
-pub struct OpenSequence {
+pub(crate) struct OpenSequence {
     last: usize,
     run: u32,
     /// The last open directly followed the one before it.

@@ -79,13 +79,13 @@ async fn calls_that_time_out_at_a_busy_node_do_not_fail_the_others() {
     let served = node.clone();
     let start = runtime.spawn(async move {
         let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = socket.local_addr().unwrap();
         let listener = ControlListener::start(socket, served.clone(), Arc::default()).unwrap();
-        listener.become_node(&busy, served.clone()).unwrap();
-        listener.register(Topic::Holdings, served);
-        listener
+        listener.become_node(&busy, served.clone(), None).unwrap();
+        listener.handlers().register(Topic::Holdings, served);
+        (listener, address)
     });
-    let listener = start.await.unwrap();
-    let address = listener.address();
+    let (_listener, address) = start.await.unwrap();
     let channels = ControlChannels::new(caller, Arc::new(move |_| Some(address))).unwrap();
     let call = |message: &'static str, timeout| channels.call(NodeId(1), Topic::Holdings, message.into(), timeout);
     let others = async {

@@ -22,7 +22,7 @@ pub(super) struct Intent {
 
 /// A request for a write intent.
 #[derive(Clone, Debug)]
-pub struct IntentRequest {
+pub(crate) struct IntentRequest {
     pub writer: NodeId,
     /// The epoch of the ring by which the requester chose this file owner.
     pub epoch: u64,
@@ -53,7 +53,7 @@ pub struct PendingInvalidation {
 
 /// Whether an admitted intent may mutate its object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Readiness {
+pub(crate) enum Readiness {
     Ready,
     /// Invalidations are outstanding.
     Invalidating,

@@ -27,7 +27,7 @@ const BLOCKS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇',
 
 /// A list in the lower part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pane {
+pub(crate) enum Pane {
     Slowest,
     Events,
     /// File servers.
@@ -86,17 +86,17 @@ impl Pane {
             if index == 0 { Line::from(line.to_owned()).dim() } else { line.to_owned().into() }
         };
         match self {
-            Self::Slowest => text::slowest(&view),
-            Self::Events => text::events(&view),
-            Self::Sources => text::sources(&view),
-            Self::Exports => text::exports(&view),
+            Self::Slowest => text::slowest(view),
+            Self::Events => text::events(view),
+            Self::Sources => text::sources(view),
+            Self::Exports => text::exports(view),
             _ => self.ranking(view).unwrap_or_default().lines().enumerate().map(styled).collect(),
         }
     }
 }
 
 #[derive(Debug)]
-pub struct State {
+pub(crate) struct State {
     view: LiveView,
     updated: Instant,
     failed: Option<String>,
@@ -141,7 +141,7 @@ impl State {
     }
 }
 
-pub fn draw(frame: &mut Frame<'_>, state: &mut State) {
+pub(crate) fn draw(frame: &mut Frame<'_>, state: &mut State) {
     let area = frame.area();
     let is_wide = area.width >= WIDE;
     let nodes = text::nodes(&state.view, is_wide);

@@ -34,7 +34,7 @@ fn rate(bytes_per_second: u64) -> String {
 }
 
 /// The label above the chart.
-pub fn peak_label(bytes_per_second: u64) -> String {
+pub(crate) fn peak_label(bytes_per_second: u64) -> String {
     format!("peak of the last ten minutes: {}", rate(bytes_per_second))
 }
 
@@ -64,7 +64,7 @@ fn colour(severity: Severity) -> Style {
 }
 
 /// The colour of each tier, in the order of [`Tiers::named`].
-pub const COLOURS: [Color; 5] = [Color::Blue, Color::Cyan, Color::Yellow, Color::Red, Color::Green];
+pub(crate) const COLOURS: [Color; 5] = [Color::Blue, Color::Cyan, Color::Yellow, Color::Red, Color::Green];
 
 pub fn title(view: &LiveView) -> String {
     let Some(cluster) = &view.cluster else { return "Forebay  standalone node".into() };
@@ -84,7 +84,7 @@ pub fn problems(view: &LiveView) -> Vec<Line<'static>> {
 }
 
 /// Sums of all nodes. A wide screen has room for more.
-pub fn sums(view: &LiveView, is_wide: bool) -> Line<'static> {
+pub(crate) fn sums(view: &LiveView, is_wide: bool) -> Line<'static> {
     let nodes = || view.nodes.iter().filter_map(|node| node.now.as_ref());
     let sum = |field: fn(&NodeView) -> f64| nodes().map(field).sum::<f64>();
     let read = nodes().map(|node| node.read).sum();
@@ -112,7 +112,7 @@ pub fn sums(view: &LiveView, is_wide: bool) -> Line<'static> {
 }
 
 /// The chart's legend, with each tier's current rate.
-pub fn legend(view: &LiveView) -> Line<'static> {
+pub(crate) fn legend(view: &LiveView) -> Line<'static> {
     let tiers =
         view.served.named().into_iter().zip(COLOURS).filter(|((name, value), _)| *name != "local" || *value > 0);
     let spans = tiers

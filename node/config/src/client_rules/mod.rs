@@ -78,7 +78,7 @@ impl ClientRules {
         self.0.windows(2).all(|pair| pair[0].access.complete() == pair[1].access.complete())
     }
 
-    pub fn is_any_secure(&self) -> bool {
+    pub(crate) fn is_any_secure(&self) -> bool {
         self.0.iter().any(|rule| rule.access.is_secure())
     }
 

@@ -189,7 +189,7 @@ impl Header {
 }
 
 /// Reads and decrypts a backup.
-pub struct Decryptor<R> {
+pub(crate) struct Decryptor<R> {
     reader: R,
     key: LessSafeKey,
     header: Header,

@@ -20,7 +20,7 @@ use forebay_cluster::join;
 /// The directory in an export's root that holds the backups.
 pub const HIDDEN: &str = forebay_vfs::volume::HIDDEN_DIRECTORY;
 /// Secrets that backups omit. A restored cluster generates or is given new ones.
-pub const OMITTED_SECRETS: &[&str] = &[join::AUTHORITY_CERTIFICATE, join::AUTHORITY_KEY, join::JOIN_TOKEN];
+pub(crate) const OMITTED_SECRETS: &[&str] = &[join::AUTHORITY_CERTIFICATE, join::AUTHORITY_KEY, join::JOIN_TOKEN];
 /// The environment variable with the recovery key, used if no file is given.
 pub const RECOVERY_VARIABLE: &str = "FOREBAY_RECOVERY_KEY";
 /// Minimum key length. A shorter key could be guessed by anyone who has a backup.

@@ -66,7 +66,7 @@ pub async fn register(registry: &dyn DelegationRegistry, files: &StateTable, inf
 }
 
 /// Returns the key in this node's tables of the file in a registry record.
-pub fn file_of(record: &DelegationRecord) -> Option<StateKey> {
+pub(crate) fn file_of(record: &DelegationRecord) -> Option<StateKey> {
     let Payload { fsid, handle, .. } = decode(&record.what, RECORD_MAX)?;
     Some(StateKey::of(fsid, handle.as_bytes()))
 }
@@ -97,7 +97,7 @@ pub async fn adopt(
 }
 
 /// Notifies the registry that a delegation was returned or revoked.
-pub fn report_return(registry: Option<&Arc<dyn DelegationRegistry>>, info: &DelegationInfo, is_revoked: bool) {
+pub(crate) fn report_return(registry: Option<&Arc<dyn DelegationRegistry>>, info: &DelegationInfo, is_revoked: bool) {
     if let (Some(registry), Some((file, number))) = (registry, info.kept_as) {
         registry.returned(DelegationReturn { file, client: info.client.0, number, is_revoked });
     }

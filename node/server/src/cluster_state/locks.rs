@@ -62,7 +62,7 @@ pub enum Refusal {
 }
 
 /// One node's access to the cluster-wide locks.
-pub struct SharedLocks {
+pub(crate) struct SharedLocks {
     pub(crate) metadata: MetadataStore,
     pub(crate) me: NodeId,
     pub(crate) home: Home,
@@ -246,11 +246,6 @@ impl SharedLocks {
             Ok(_) | Err(Refusal::Status(Status::BadStateid)) => Ok(()),
             Err(_) => Err(Status::Delay),
         }
-    }
-
-    /// Whether no lock conflicts with a range, according to this node's replica.
-    pub fn is_free(&self, file: StateKey, lock_owner: &LockOwner, range: Range, write: bool) -> bool {
-        is_free(&self.metadata, file, lock_owner, range, write)
     }
 
     /// Returns a client whose share reservation in this node's replica forbids this open. Call it under the table's

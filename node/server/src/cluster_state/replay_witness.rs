@@ -179,7 +179,7 @@ impl OwnCalls {
 }
 
 /// Records this node's non-idempotent calls at its witness, and stores the records of other nodes.
-pub struct ReplayWitness {
+pub(crate) struct ReplayWitness {
     me: NodeId,
     epoch: u32,
     metadata: MetadataStore,
@@ -216,11 +216,8 @@ impl ReplayWitness {
     }
 
     /// Records at the witness, in the background, that a non-idempotent call begins.
-    pub fn begin_call(&self, client: ClientId, digest: u64) {
-        self.record(client, digest);
-    }
-
-    /// As [`ReplayWitness::begin_call`]. `None`: there is no witness, or it is overloaded.
+    ///
+    /// `None`: there is no witness, or it is overloaded.
     pub(crate) fn record(&self, client: ClientId, digest: u64) -> Option<Record> {
         let (witness, permit) = (self.witness()?, self.in_flight.clone().try_acquire_owned().ok()?);
         let call = Call { client: client.0, digest };

@@ -87,10 +87,10 @@ pub const WRITABLE: Bitmap =
 const PNFS_ONLY: Bitmap = Bitmap::of(&[Attr::FsLayoutTypes, Attr::MdsThreshold]);
 
 /// Smaller files get no layout and are read through the home node.
-pub const SMALLEST_LAYOUT: u64 = 4 << 20;
+pub(crate) const SMALLEST_LAYOUT: u64 = 4 << 20;
 
 /// `supported_attrs`.
-pub const SUPPORTED: Bitmap = READABLE.union_const(WRITE_ONLY).without_const(PNFS_ONLY);
+pub(crate) const SUPPORTED: Bitmap = READABLE.union_const(WRITE_ONLY).without_const(PNFS_ONLY);
 
 /// The attributes that EXCLUSIVE4_1 can set. The timestamps are excluded because they store the verifier.
 const EXCLUSIVE: Bitmap =
@@ -108,7 +108,7 @@ const SPACE: Bitmap = Bitmap::of(&[
 ]);
 
 /// The attributes that READDIR can return without examining the entries.
-pub const FROM_DIRECTORY: Bitmap = Bitmap::of(&[Attr::RdattrError]);
+pub(crate) const FROM_DIRECTORY: Bitmap = Bitmap::of(&[Attr::RdattrError]);
 
 /// RFC 7862 §12.2.3: `NFS4_CHANGE_TYPE_IS_UNDEFINED`.
 const CHANGE_IS_UNDEFINED: u32 = 4;
@@ -119,7 +119,7 @@ pub fn readable(minor_version: u32) -> Bitmap {
 }
 
 /// Removes attributes that the client's minor version lacks from the bitmaps of supported attributes.
-pub fn restrict_to_version(minor_version: u32, attrs: &mut Attributes) {
+pub(crate) fn restrict_to_version(minor_version: u32, attrs: &mut Attributes) {
     if minor_version == 1 {
         for supported in [&mut attrs.supported_attrs, &mut attrs.suppattr_exclcreat] {
             *supported = supported.map(|all| all.without_const(MINOR_2_ONLY));
@@ -157,7 +157,7 @@ pub(crate) async fn with_space(
 }
 
 /// The attributes of a pseudo directory that `mask` asks for.
-pub fn of_pseudo(
+pub(crate) fn of_pseudo(
     namespace: &Namespace,
     directory: &Arc<PseudoDirectory>,
     mask: &Bitmap,
@@ -221,12 +221,12 @@ pub fn of_file(
 }
 
 /// Whether `mask` includes space attributes of the file system.
-pub fn wants_space(mask: &Bitmap) -> bool {
+pub(crate) fn wants_space(mask: &Bitmap) -> bool {
     !mask.intersection(&SPACE).is_empty()
 }
 
 /// The attributes of a directory entry on the file system with index `fsid`.
-pub fn of_entry(
+pub(crate) fn of_entry(
     namespace: &Namespace,
     (fsid, id): (u32, &ObjectId),
     (attrs, space): (&FileAttributes, Option<SpaceAttributes>),
@@ -423,7 +423,7 @@ pub(crate) async fn map_owners(ids: &IdMap, mut requested: Attributes) -> Attrib
 }
 
 /// The attributes of `requested` that a successful operation has set.
-pub fn set_mask(requested: &Attributes) -> Bitmap {
+pub(crate) fn set_mask(requested: &Attributes) -> Bitmap {
     requested.mask().intersection(&WRITABLE)
 }
 

@@ -135,7 +135,7 @@ pub enum DenyReason {
 
 impl ExportOptions {
     /// Whether clients may get layouts. Data servers speak NFSv3, so this needs AUTH_SYS.
-    pub fn allows_layouts(&self) -> bool {
+    pub(crate) fn allows_layouts(&self) -> bool {
         self.pnfs && self.security.accepts_sys()
     }
 

@@ -50,7 +50,7 @@ pub fn of_file(
 
 /// Encodes the same attributes for many objects, with the fast encoder if the mask allows.
 #[derive(Debug)]
-pub struct AttrEncoder<'a> {
+pub(crate) struct AttrEncoder<'a> {
     namespace: &'a Namespace,
     mask: Bitmap,
     is_fast: bool,

@@ -9,7 +9,7 @@ use forebay_vfs::SourceHandle;
 use siphasher::sip::SipHasher24;
 
 /// Maximum length of a filehandle, which is the limit of NFSv3 and thus of pNFS data servers.
-pub const WIRE_MAX: usize = 64;
+pub(crate) const WIRE_MAX: usize = 64;
 const VERSION: u8 = 1;
 const HEADER: usize = 6;
 const MAC: usize = 8;
@@ -110,7 +110,7 @@ impl HandleCodec {
     }
 
     /// Encodes a read capability for the object, issued in period `period`. Returns `None` if it does not fit.
-    pub fn encode_capability(&self, parsed: &Parsed, period: u16) -> Option<FileHandle> {
+    pub(crate) fn encode_capability(&self, parsed: &Parsed, period: u16) -> Option<FileHandle> {
         let plain = self.wire(parsed)?;
         let (header, rest) = plain.as_bytes()[..plain.length - MAC].split_at(HEADER);
         let mut wire = WireHandle::EMPTY;
@@ -120,7 +120,7 @@ impl HandleCodec {
     }
 
     /// Decodes a read capability and its period of issue. Returns `None` for any other handle or a wrong MAC.
-    pub fn decode_capability(&self, handle: &Bytes) -> Option<(Parsed, u16)> {
+    pub(crate) fn decode_capability(&self, handle: &Bytes) -> Option<(Parsed, u16)> {
         let Verified { kind, fsid, payload } = self.verify(handle)?;
         let (period, rest) = payload.split_first_chunk::<PERIOD_BYTES>()?;
         let kind =

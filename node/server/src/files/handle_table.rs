@@ -32,7 +32,7 @@ const REGISTER_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Maps keys to source handles.
 #[derive(Debug)]
-pub struct HandleTable {
+pub(crate) struct HandleTable {
     metadata: MetadataStore,
     hasher: SipHasher24,
     cache: Cache<HandleKey, SourceHandle>,

@@ -155,16 +155,16 @@ impl Namespace {
     }
 
     /// `fsid.major` of everything here; `minor` is the index, 0 for the pseudo file system.
-    pub fn fsid_major(&self) -> u64 {
+    pub(crate) fn fsid_major(&self) -> u64 {
         self.fsid_major
     }
 
     /// Advertises pNFS layouts to clients from now on.
-    pub fn enable_layouts(&self) {
+    pub(crate) fn enable_layouts(&self) {
         self.layouts_enabled.store(true, Ordering::Relaxed);
     }
 
-    pub fn layouts_enabled(&self) -> bool {
+    pub(crate) fn layouts_enabled(&self) -> bool {
         self.layouts_enabled.load(Ordering::Relaxed)
     }
 
@@ -193,7 +193,7 @@ impl Namespace {
     }
 
     /// The root of an export; DELAY while its source has never been reached.
-    pub async fn export_root(&self, export: &Arc<Export>, caller: &Caller) -> Result<Node, Status> {
+    pub(crate) async fn export_root(&self, export: &Arc<Export>, caller: &Caller) -> Result<Node, Status> {
         let export = export.for_client(caller.address);
         let root = match export.volume.root_now() {
             Some(root) => root,
@@ -219,7 +219,7 @@ impl Namespace {
     }
 
     /// Wraps an object as a node, if its file system already has an index.
-    pub fn cached_node(&self, export: &Arc<Export>, file: Arc<dyn Object>) -> Option<ExportObject> {
+    pub(crate) fn cached_node(&self, export: &Arc<Export>, file: Arc<dyn Object>) -> Option<ExportObject> {
         Some(ExportObject { fsid: self.cached_index(export, file.fsid())?, export: export.clone(), file })
     }
 
@@ -233,7 +233,7 @@ impl Namespace {
     }
 
     /// The index of an export's file system, if it has one.
-    pub fn cached_index(&self, export: &Export, fsid: SourceFsid) -> Option<u32> {
+    pub(crate) fn cached_index(&self, export: &Export, fsid: SourceFsid) -> Option<u32> {
         self.fsids.read().by_source.get(&(export.id(), fsid)).copied()
     }
 
@@ -245,7 +245,7 @@ impl Namespace {
     }
 
     /// The index of an export's file system, which is assigned on first use.
-    pub async fn index_of(&self, export: &Export, fsid: SourceFsid) -> Result<u32, Status> {
+    pub(crate) async fn index_of(&self, export: &Export, fsid: SourceFsid) -> Result<u32, Status> {
         match self.cached_index(export, fsid) {
             Some(index) => Ok(index),
             None if !self.serves(export) => Err(Status::Stale),
@@ -278,12 +278,12 @@ impl Namespace {
     }
 
     /// Like [`Namespace::handle`], for an object on the file system with index `fsid`.
-    pub fn file_handle(&self, fsid: u32, handle: &SourceHandle) -> Result<FileHandle, Status> {
+    pub(crate) fn file_handle(&self, fsid: u32, handle: &SourceHandle) -> Result<FileHandle, Status> {
         self.codec.encode(&self.parsed(fsid, handle)?).ok_or(Status::ServerFault)
     }
 
     /// Like [`Namespace::file_handle`], without an allocation.
-    pub fn wire_handle(&self, fsid: u32, handle: &SourceHandle) -> Result<WireHandle, Status> {
+    pub(crate) fn wire_handle(&self, fsid: u32, handle: &SourceHandle) -> Result<WireHandle, Status> {
         let mut wire = WireHandle::EMPTY;
         self.write_handle(&mut wire, (fsid, self.tables_all_handles(fsid)), handle).map(|()| wire)
     }
@@ -308,13 +308,17 @@ impl Namespace {
     /// # Errors
     ///
     /// LAYOUTUNAVAILABLE: the capability does not fit into a filehandle.
-    pub fn read_capability(&self, node: &ExportObject) -> Result<FileHandle, Status> {
+    pub(crate) fn read_capability(&self, node: &ExportObject) -> Result<FileHandle, Status> {
         let parsed = self.parsed(node.fsid, &node.file.handle())?;
         self.codec.encode_capability(&parsed, self.period()).ok_or(Status::LayoutUnavailable)
     }
 
     /// Resolves a read capability. Returns `None` if the handle is of another kind.
-    pub async fn resolve_capability(&self, handle: &Bytes, caller: &Caller) -> Option<Result<ExportObject, Status>> {
+    pub(crate) async fn resolve_capability(
+        &self,
+        handle: &Bytes,
+        caller: &Caller,
+    ) -> Option<Result<ExportObject, Status>> {
         let (parsed, period) = self.codec.decode_capability(handle)?;
         if self.period().wrapping_sub(period) > 1 {
             return Some(Err(Status::Stale));
@@ -353,7 +357,7 @@ impl Namespace {
     }
 
     /// Whether any handle awaits registration in the metadata store.
-    pub fn has_unregistered_handles(&self) -> bool {
+    pub(crate) fn has_unregistered_handles(&self) -> bool {
         self.table.has_pending()
     }
 
@@ -378,7 +382,7 @@ impl Namespace {
     }
 
     /// Waits until all handles encoded so far are in the metadata store, after which clients may see them.
-    pub async fn handles_registered(&self) -> Result<(), Status> {
+    pub(crate) async fn handles_registered(&self) -> Result<(), Status> {
         if self.table.has_pending() { Box::pin(self.table.registered()).await } else { Ok(()) }
     }
 
@@ -515,7 +519,7 @@ impl Namespace {
     }
 
     /// Resolves a source handle from the state of a client that is being adopted.
-    pub async fn file_of_client(
+    pub(crate) async fn file_of_client(
         &self,
         index: u32,
         handle: &SourceHandle,

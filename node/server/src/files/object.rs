@@ -128,7 +128,7 @@ impl ExportObject {
     }
 
     /// Like [`ExportObject::attributes_now`], but also accepts attributes that were requested since the call `began`.
-    pub fn attributes_cached(&self, began: Instant) -> Option<Result<FileAttributes, SourceError>> {
+    pub(crate) fn attributes_cached(&self, began: Instant) -> Option<Result<FileAttributes, SourceError>> {
         let (volume, file) = (self.volume(), &*self.file);
         volume.attributes_now(file).or_else(|| volume.cached_attributes(file, MaxAge::Since(began)))
     }
@@ -139,7 +139,7 @@ impl ExportObject {
     }
 
     /// Like [`ExportObject::attributes`], but also accepts attributes that were requested since the call `began`.
-    pub async fn attributes_in_call(&self, caller: &Caller, began: Instant) -> Result<FileAttributes, Status> {
+    pub(crate) async fn attributes_in_call(&self, caller: &Caller, began: Instant) -> Result<FileAttributes, Status> {
         match self.attributes_cached(began) {
             Some(attrs) => Ok(attrs?),
             None => Ok(self.volume().attributes(&self.credentials(caller), &self.file).await?),
@@ -174,7 +174,7 @@ impl ExportObject {
     }
 
     /// Like [`ExportObject::access`], but also accepts rights that were requested since the call `began`.
-    pub async fn access_in_call(&self, caller: &Caller, began: Instant) -> Result<AccessMask, Status> {
+    pub(crate) async fn access_in_call(&self, caller: &Caller, began: Instant) -> Result<AccessMask, Status> {
         match self.volume().access_since(&self.credentials(caller), &*self.file, began) {
             Some(mask) => Ok(mask?),
             None => self.access(caller).await,
@@ -317,7 +317,7 @@ impl ExportObject {
     }
 
     /// Whether mutations of names and attributes need an explicit sync before the reply.
-    pub fn must_sync(&self) -> bool {
+    pub(crate) fn must_sync(&self) -> bool {
         self.export.options.sync && self.volume().is_local()
     }
 
@@ -408,7 +408,7 @@ impl ExportObject {
     }
 
     /// The status for a caller without write permission: ROFS if the volume is read-only, otherwise ACCESS.
-    pub async fn write_denied_status(&self, caller: &Caller) -> Status {
+    pub(crate) async fn write_denied_status(&self, caller: &Caller) -> Status {
         match self.volume().open_to_write(&self.credentials(caller), &self.file).await {
             Err(SourceError::Errno(libc::EROFS)) => Status::Rofs,
             _ => Status::Access,
@@ -480,7 +480,7 @@ impl ExportObject {
     }
 
     /// Copies into `target` of the same export. Permission MUST have been checked.
-    pub async fn copy_to(
+    pub(crate) async fn copy_to(
         &self,
         caller: &Caller,
         offset: u64,

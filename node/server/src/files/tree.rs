@@ -169,7 +169,7 @@ impl Tree {
         &self.root
     }
 
-    pub fn root_export(&self) -> Option<&Arc<Export>> {
+    pub(crate) fn root_export(&self) -> Option<&Arc<Export>> {
         self.by_name.get("/")
     }
 
@@ -213,7 +213,7 @@ impl Tree {
     }
 
     /// Whether any export stores all its filehandles in the filehandle table (`filehandles=table`).
-    pub fn has_table_exports(&self) -> bool {
+    pub(crate) fn has_table_exports(&self) -> bool {
         self.table_exports
     }
 
@@ -224,7 +224,7 @@ impl Tree {
 }
 
 /// The id of a pseudo directory, or of what an export's root is mounted on.
-pub fn directory_id(path: &str) -> u64 {
+pub(crate) fn directory_id(path: &str) -> u64 {
     xxh3_64(path.as_bytes())
 }
 

@@ -8,7 +8,7 @@ use crate::ops::{self, Context, admission};
 
 /// The fast path: answers frequent operations from memory without a future, which would cost more than most of them do.
 /// `None` means that nothing was changed and [`run`] must be called.
-pub fn run_now(cx: &mut Context<'_>, op: &Op) -> Option<OpReply> {
+pub(crate) fn run_now(cx: &mut Context<'_>, op: &Op) -> Option<OpReply> {
     if !matches!(op, Op::Access(_) | Op::GetAttr(_) | Op::GetFh(())) {
         cx.cached_access = None;
     }
@@ -192,7 +192,7 @@ fn may_mutate(op: &Op) -> bool {
 
 /// The space that an operation's result needs, as far as it is known in advance. The rest is checked afterwards. An
 /// operation with side effects must not run if its result would not fit.
-pub fn result_bound(op: &Op) -> usize {
+pub(crate) fn result_bound(op: &Op) -> usize {
     match op {
         // Status and number, two change_infos, a stateid, three bitmap words, a DENIED owner.
         Op::Open(_) => 160,

@@ -177,7 +177,7 @@ impl Relay {
     }
 
     /// Records the peer's TLS identity after the handshake.
-    pub fn set_tls_identity(&self, tls: TlsIdentity) {
+    pub(crate) fn set_tls_identity(&self, tls: TlsIdentity) {
         let _ = self.tls.set(tls);
     }
 
@@ -192,26 +192,26 @@ impl Relay {
     }
 
     /// Records that a COMPOUND has arrived.
-    pub fn record_compound(&self) {
+    pub(crate) fn record_compound(&self) {
         self.has_compound.store(true, Ordering::Relaxed);
     }
 
-    pub fn has_seen_compound(&self) -> bool {
+    pub(crate) fn has_seen_compound(&self) -> bool {
         self.has_compound.load(Ordering::Relaxed)
     }
 
     /// Whether the client's own connection is encrypted.
-    pub fn is_encrypted(&self) -> bool {
+    pub(crate) fn is_encrypted(&self) -> bool {
         self.speaks_for.get().map_or(self.tls.get().is_some(), |client| client.tls.is_some())
     }
 
     /// Whether the peer is a node that relays a client's calls.
-    pub fn is_relayed(&self) -> bool {
+    pub(crate) fn is_relayed(&self) -> bool {
         self.speaks_for.get().is_some()
     }
 
     /// Records that a client has used a session on this connection.
-    pub fn set_client(&self, client: &Arc<ClientShared>) {
+    pub(crate) fn set_client(&self, client: &Arc<ClientShared>) {
         if self.clientid.load(Ordering::Relaxed) == client.id.0 {
             return;
         }

@@ -94,7 +94,7 @@ pub async fn begin(
 }
 
 /// Like [`begin`], but returns `None` if it would wait.
-pub fn begin_now(
+pub(crate) fn begin_now(
     server: &Server,
     args: &SequenceArgs,
     shape: CallShape,

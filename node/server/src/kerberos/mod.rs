@@ -69,7 +69,7 @@ impl Peer {
     }
 
     /// Records a sequence number in the replay window. Returns whether it is new.
-    pub fn accept_sequence(&self, sequence: u32) -> bool {
+    pub(crate) fn accept_sequence(&self, sequence: u32) -> bool {
         self.window.lock().accept(sequence)
     }
 

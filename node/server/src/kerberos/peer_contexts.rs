@@ -49,7 +49,7 @@ pub struct ExportedContext {
 }
 
 /// Fetches contexts from other nodes.
-pub struct PeerContexts {
+pub(crate) struct PeerContexts {
     metadata: MetadataStore,
     control: Arc<dyn Control>,
     epoch: u32,

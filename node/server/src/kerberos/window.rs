@@ -5,7 +5,7 @@ pub const WINDOW: u32 = 1024;
 
 /// The last [`WINDOW`] sequence numbers.
 #[derive(Debug, Default)]
-pub struct Window {
+pub(crate) struct Window {
     highest: u32,
     /// One bit per sequence number, modulo the window size.
     seen: [u64; WINDOW as usize / 64],

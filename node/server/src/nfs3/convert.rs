@@ -12,7 +12,7 @@ use forebay_vfs::volume::caching::CHANGE_OFFSETS;
 use crate::files::export::ANONYMOUS;
 
 /// The NFSv4 attributes needed for a `fattr3`.
-pub const FATTR: Bitmap = Bitmap::LINUX_DEFAULT;
+pub(crate) const FATTR: Bitmap = Bitmap::LINUX_DEFAULT;
 
 /// As [`FATTR`], with the link count 0 of a removed file, by which an NFSv3 client knows that its name is obsolete.
 pub(super) const FATTR_OF_OBJECT: Bitmap = FATTR.union_const(Bitmap::of(&[KNOWS_REMOVED]));

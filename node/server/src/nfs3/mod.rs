@@ -58,7 +58,7 @@ pub struct Sender {
 }
 
 /// Whether a call is for this module.
-pub fn is_nfs3_call(header: &CallHeader) -> bool {
+pub(crate) fn is_nfs3_call(header: &CallHeader) -> bool {
     let program = (header.program, header.version);
     program == (nfs3::PROGRAM, nfs3::VERSION)
         || matches!(header.program, nfs3::mount::PROGRAM | nfs3::acl::PROGRAM | nlm::PROGRAM)

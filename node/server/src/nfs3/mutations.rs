@@ -57,7 +57,7 @@ fn require_fresh_attributes(cx: &mut Context<'_>) {
     cx.began = Instant::now();
 }
 
-pub async fn set_attr(cx: &mut Context<'_>, args: &SetAttrArgs) -> Outcome<WccData, WccData> {
+pub(crate) async fn set_attr(cx: &mut Context<'_>, args: &SetAttrArgs) -> Outcome<WccData, WccData> {
     if args.attributes.size.is_some() {
         begin_write(cx, &args.file);
     }

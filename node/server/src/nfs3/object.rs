@@ -19,7 +19,7 @@ pub async fn resolve(cx: &mut Context<'_>, handle: &FileHandle) -> Result<Node, 
 }
 
 /// As [`resolve`]. `is_mutation`: the call waits through an outage of the source.
-pub async fn resolve_as(cx: &mut Context<'_>, handle: &FileHandle, is_mutation: bool) -> Result<Node, Status> {
+pub(crate) async fn resolve_as(cx: &mut Context<'_>, handle: &FileHandle, is_mutation: bool) -> Result<Node, Status> {
     let node = cx.server.namespace.resolve_for_client(handle.as_bytes(), cx.caller).await?;
     check_export(cx, &node)?;
     cx.set_current(node.clone());
@@ -31,7 +31,7 @@ pub async fn resolve_as(cx: &mut Context<'_>, handle: &FileHandle, is_mutation: 
 }
 
 /// Fails with ACCES for an export that is not served over NFSv3, and with PERM for one that refuses the caller's port.
-pub fn check_export(cx: &Context<'_>, node: &Node) -> Result<(), Status> {
+pub(crate) fn check_export(cx: &Context<'_>, node: &Node) -> Result<(), Status> {
     match node {
         Node::File(node) if !node.export.options.serves_nfs3() => Err(Status::Access),
         Node::File(node) => cx.check_port(&node.export),

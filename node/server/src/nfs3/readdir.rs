@@ -148,7 +148,10 @@ async fn with_attributes(cx: &Context<'_>, cookie: u64, space: usize) -> Result<
     ops::readdir::run(cx, &args).await
 }
 
-pub async fn read_dir_plus(cx: &mut Context<'_>, args: &ReadDirPlusArgs) -> Outcome<ReadDirPlusOk, Option<Fattr>> {
+pub(crate) async fn read_dir_plus(
+    cx: &mut Context<'_>,
+    args: &ReadDirPlusArgs,
+) -> Outcome<ReadDirPlusOk, Option<Fattr>> {
     let node = resolve(cx, &args.directory).await.map_err(|status| failed(status, None))?;
     let listed = entries(cx, &node, args).await;
     let directory = cached_attributes(cx, &node);

@@ -164,7 +164,7 @@ async fn of_file_system(cx: &Context<'_>, node: &Node, mask: Bitmap) -> Result<A
     attributes::of_node(&cx.server.namespace, node, &mask, cx.server.lease_seconds(), cx.caller).await
 }
 
-pub async fn fs_stat(cx: &mut Context<'_>, root: &FileHandle) -> Outcome<FsStatOk, Option<Fattr>> {
+pub(crate) async fn fs_stat(cx: &mut Context<'_>, root: &FileHandle) -> Outcome<FsStatOk, Option<Fattr>> {
     const SPACE: Bitmap = Bitmap::of(&[
         Attr::SpaceTotal,
         Attr::SpaceFree,
@@ -189,7 +189,7 @@ pub async fn fs_stat(cx: &mut Context<'_>, root: &FileHandle) -> Outcome<FsStatO
     })
 }
 
-pub async fn fs_info(cx: &mut Context<'_>, root: &FileHandle) -> Outcome<FsInfoOk, Option<Fattr>> {
+pub(crate) async fn fs_info(cx: &mut Context<'_>, root: &FileHandle) -> Outcome<FsInfoOk, Option<Fattr>> {
     let node = resolve(cx, root).await.map_err(|status| failed(status, None))?;
     Ok(FsInfoOk {
         attributes: cached_attributes(cx, &node),
@@ -206,7 +206,7 @@ pub async fn fs_info(cx: &mut Context<'_>, root: &FileHandle) -> Outcome<FsInfoO
     })
 }
 
-pub async fn path_conf(cx: &mut Context<'_>, file: &FileHandle) -> Outcome<PathConfOk, Option<Fattr>> {
+pub(crate) async fn path_conf(cx: &mut Context<'_>, file: &FileHandle) -> Outcome<PathConfOk, Option<Fattr>> {
     let node = resolve(cx, file).await.map_err(|status| failed(status, None))?;
     let attrs = of_file_system(cx, &node, Bitmap::of(&[Attr::MaxLink, Attr::MaxName])).await;
     let attributes = cached_attributes(cx, &node);

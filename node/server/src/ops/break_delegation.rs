@@ -52,7 +52,7 @@ pub async fn begin<'a>(cx: &Context<'a>, node: &ExportObject) -> Result<Option<M
 }
 
 /// Like [`begin`], but only for a special stateid. An open for writing already excludes other clients' delegations.
-pub async fn begin_without_open<'a>(
+pub(crate) async fn begin_without_open<'a>(
     cx: &Context<'a>,
     node: &ExportObject,
     stateid: &Stateid,
@@ -64,7 +64,7 @@ pub async fn begin_without_open<'a>(
 }
 
 /// Like [`begin`], for a directory that gets a new name. Nothing is recalled if the name exists.
-pub async fn begin_create<'a>(
+pub(crate) async fn begin_create<'a>(
     cx: &Context<'a>,
     directory: &ExportObject,
     name: &[u8],
@@ -79,7 +79,7 @@ pub async fn begin_create<'a>(
 }
 
 /// Like [`begin`], for the object that a name resolves to.
-pub async fn begin_by_name<'a>(
+pub(crate) async fn begin_by_name<'a>(
     cx: &Context<'a>,
     directory: &ExportObject,
     name: &[u8],
@@ -96,7 +96,7 @@ pub async fn begin_by_name<'a>(
 
 /// In a cluster, recalls a file's delegations at all nodes and starts a cooldown, before a lock or a share reservation.
 /// Returns `false` if the client has to retry.
-pub async fn recall_all(cx: &Context<'_>, node: &ExportObject) -> bool {
+pub(crate) async fn recall_all(cx: &Context<'_>, node: &ExportObject) -> bool {
     let Some(registry) = cx.server.delegation_registry().filter(|_| may_be_delegated(cx, &node.export)) else {
         return true;
     };

@@ -154,7 +154,7 @@ impl<'a> Context<'a> {
     }
 
     /// The current filehandle, if it is a directory that may be changed.
-    pub fn directory_to_change(&self) -> Result<&ExportObject, Status> {
+    pub(crate) fn directory_to_change(&self) -> Result<&ExportObject, Status> {
         match self.directory()? {
             Node::File(node) => node.export.writable().map(|()| node),
             Node::Pseudo(_) => Err(Status::Rofs),
@@ -178,7 +178,7 @@ impl<'a> Context<'a> {
     }
 
     /// Clears the current filehandle and stateid.
-    pub fn clear_current(&mut self) {
+    pub(crate) fn clear_current(&mut self) {
         self.is_too_weak = false;
         self.current = None;
         self.current_stateid = None;
@@ -203,7 +203,7 @@ impl<'a> Context<'a> {
     }
 
     /// Sets the current stateid.
-    pub fn set_stateid(&mut self, stateid: Stateid) {
+    pub(crate) fn set_stateid(&mut self, stateid: Stateid) {
         self.current_stateid = Some(stateid);
     }
 
@@ -217,7 +217,7 @@ impl<'a> Context<'a> {
     }
 
     /// Like [`Context::stateid`], but also rejects the anonymous and READ bypass stateids.
-    pub fn real_stateid(&self, stateid: &Stateid) -> Result<Stateid, Status> {
+    pub(crate) fn real_stateid(&self, stateid: &Stateid) -> Result<Stateid, Status> {
         match self.stateid(stateid)? {
             Stateid::ANONYMOUS | Stateid::READ_BYPASS => Err(Status::BadStateid),
             real => Ok(real),
@@ -225,7 +225,7 @@ impl<'a> Context<'a> {
     }
 
     /// Imports a stateid that an adopted client has from its former home node. Does nothing for other clients.
-    pub fn adopt_stateid(&self, node: &ExportObject, stateid: &Stateid) -> Result<(), Status> {
+    pub(crate) fn adopt_stateid(&self, node: &ExportObject, stateid: &Stateid) -> Result<(), Status> {
         let client = self.client()?;
         if client.taken_over {
             let key = node.key();
@@ -329,7 +329,7 @@ impl<'a> Context<'a> {
     }
 
     /// The number of payload bytes that still fit into the reply.
-    pub fn payload_room(&self) -> u32 {
+    pub(crate) fn payload_room(&self) -> u32 {
         u32::try_from(self.room.saturating_sub(RESULT_OVERHEAD)).unwrap_or(u32::MAX)
     }
 }

@@ -60,7 +60,7 @@ fn check_wanted(cx: &Context<'_>, args: &OpenArgs, node: &ExportObject) -> Resul
 }
 
 /// Whether a delegation would have to be registered at other nodes.
-pub fn needs_rpc(cx: &Context<'_>, args: &OpenArgs, node: &ExportObject) -> bool {
+pub(crate) fn needs_rpc(cx: &Context<'_>, args: &OpenArgs, node: &ExportObject) -> bool {
     cx.server.delegation_registry().is_some() && check_allowed(cx, args, node).is_ok() && can_recall(cx)
 }
 
@@ -69,7 +69,7 @@ fn can_recall(cx: &Context<'_>) -> bool {
 }
 
 /// Offers a delegation with an OPEN, if that needs no request.
-pub fn offer_now(cx: &Context<'_>, args: &OpenArgs, node: &ExportObject, user: &Credentials) -> OpenDelegation {
+pub(crate) fn offer_now(cx: &Context<'_>, args: &OpenArgs, node: &ExportObject, user: &Credentials) -> OpenDelegation {
     // In a cluster the delegation would have to be registered first.
     if cx.server.delegation_registry().is_some() || !can_recall(cx) {
         return check_wanted(cx, args, node).err().unwrap_or_else(|| refuse(args, NoDelegation::Resource(false)));
@@ -200,7 +200,7 @@ pub async fn get_dir_delegation(cx: &mut Context<'_>) -> Result<GetDirDelegation
 
 /// Implements OPEN_XOR_DELEGATION (RFC 9754 §4): drops the open, which saves the client a CLOSE. Returns the
 /// delegation's stateid, or `None` if the client keeps both.
-pub fn replace_open(
+pub(crate) fn replace_open(
     cx: &Context<'_>,
     args: &OpenArgs,
     node: &ExportObject,
@@ -227,7 +227,7 @@ pub fn replace_open(
 }
 
 /// Validates the delegation stateid in an OPEN claim.
-pub fn check_claim(cx: &Context<'_>, stateid: &Stateid) -> Result<(), Status> {
+pub(crate) fn check_claim(cx: &Context<'_>, stateid: &Stateid) -> Result<(), Status> {
     let mut files = cx.server.files.of_stateid(stateid)?;
     files.test(cx.client()?.id, stateid).inspect(|()| files.confirm_delegation(stateid))
 }
@@ -251,7 +251,7 @@ pub(super) fn change_for_holder(
     }
 }
 
-pub fn deleg_return(cx: &Context<'_>, args: &DelegReturnArgs) -> Result<(), Status> {
+pub(crate) fn deleg_return(cx: &Context<'_>, args: &DelegReturnArgs) -> Result<(), Status> {
     let stateid = cx.real_stateid(&args.stateid)?;
     let client = cx.client()?.id;
     let info = cx.server.files.of_stateid(&stateid)?.return_delegation(client, &stateid, cx.server.now())?;

@@ -73,11 +73,11 @@ fn latest_with_digits(now: Time, digits: u32, step: u32) -> Time {
 }
 
 /// Whether the source stored the wanted times exactly, and they are close to its own clock, which `changed` shows.
-pub fn are_stored_exactly(stored: (Time, Time), changed: Time, requested: (Time, Time)) -> bool {
+pub(crate) fn are_stored_exactly(stored: (Time, Time), changed: Time, requested: (Time, Time)) -> bool {
     stored == requested && changed.seconds.abs_diff(requested.1.seconds) <= CLOCK_SKEW_MAX
 }
 
-pub fn with_times(set: SetAttributes, (accessed, modified): (Time, Time)) -> SetAttributes {
+pub(crate) fn with_times(set: SetAttributes, (accessed, modified): (Time, Time)) -> SetAttributes {
     SetAttributes { accessed: Some(SetTime::To(accessed)), modified: Some(SetTime::To(modified)), ..set }
 }
 

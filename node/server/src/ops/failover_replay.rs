@@ -35,7 +35,7 @@ pub enum Evidence {
 }
 
 /// One non-idempotent call. It does nothing on a node that is not in a cluster.
-pub struct NonIdempotentCall {
+pub(crate) struct NonIdempotentCall {
     witness: Option<Arc<ReplayWitness>>,
     client: ClientId,
     /// A hash of the operation and its names.
@@ -170,7 +170,7 @@ impl Drop for NonIdempotentCall {
 }
 
 /// Synthesizes a directory's change info for a mutation that an earlier attempt executed.
-pub async fn replayed_change_info(cx: &Context<'_>, directory: &ExportObject) -> Result<ChangeInfo, Status> {
+pub(crate) async fn replayed_change_info(cx: &Context<'_>, directory: &ExportObject) -> Result<ChangeInfo, Status> {
     let after = directory.attributes(cx.caller).await?.change;
     Ok(ChangeInfo { atomic: false, before: after, after })
 }

@@ -124,7 +124,7 @@ fn wants_whole_file(args: &LayoutGetArgs) -> bool {
 }
 
 /// GETDEVICEINFO: returns a node's address.
-pub fn device_info(cx: &Context<'_>, args: &GetDeviceInfoArgs) -> GetDeviceInfoReply {
+pub(crate) fn device_info(cx: &Context<'_>, args: &GetDeviceInfoArgs) -> GetDeviceInfoReply {
     if args.layout_type != LAYOUT_TYPE {
         return GetDeviceInfoReply::Err(Status::UnknownLayoutType);
     }
@@ -152,7 +152,7 @@ fn device(at: SocketAddr) -> Option<forebay_proto::nfs4::Blob> {
 }
 
 /// LAYOUTRETURN, which may include error reports.
-pub fn layout_return(cx: &Context<'_>, args: &LayoutReturnArgs) -> Result<LayoutReturnOk, Status> {
+pub(crate) fn layout_return(cx: &Context<'_>, args: &LayoutReturnArgs) -> Result<LayoutReturnOk, Status> {
     if args.layout_type != LAYOUT_TYPE {
         return Err(Status::UnknownLayoutType);
     }

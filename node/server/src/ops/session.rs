@@ -35,7 +35,7 @@ pub fn bind(cx: &Context<'_>, args: &BindConnArgs) -> Result<BindConnOk, Status>
     Ok(BindConnOk { session: args.session, direction, use_rdma: false })
 }
 
-pub fn backchannel(cx: &Context<'_>, args: &BackchannelCtlArgs) -> Result<(), Status> {
+pub(crate) fn backchannel(cx: &Context<'_>, args: &BackchannelCtlArgs) -> Result<(), Status> {
     if !cx.session()?.set_callback_security(&args.security) {
         return Err(Status::Inval);
     }
@@ -59,7 +59,7 @@ pub fn destroy(cx: &Context<'_>, args: &DestroySessionArgs) -> Result<(), Status
     Ok(())
 }
 
-pub async fn destroy_client(cx: &Context<'_>, args: &DestroyClientidArgs) -> Result<(), Status> {
+pub(crate) async fn destroy_client(cx: &Context<'_>, args: &DestroyClientidArgs) -> Result<(), Status> {
     let has_state = cx.server.files.has_state(args.clientid);
     let owner = {
         let mut clients = cx.server.clients.lock();

@@ -55,9 +55,7 @@ async fn set_plain(cx: &Context<'_>, node: &ExportObject, fattr: &Fattr, stateid
     }
     let _guard = break_delegation::begin(cx, node).await?;
     // Resizing was authorized above. The mode may have changed since the open, and is not checked again.
-    match node.set_attributes(cx.caller, &set, sized).await {
-        set => set?,
-    }
+    node.set_attributes(cx.caller, &set, sized).await?;
     sync_mutated(cx, [node]).await?;
     Ok(mask)
 }

@@ -29,7 +29,7 @@ impl Server {
     /// # Errors
     ///
     /// DELAY: the metadata store is unavailable.
-    pub async fn client_record(&self, owner: &[u8]) -> Result<Option<ClientRecord>, Status> {
+    pub(crate) async fn client_record(&self, owner: &[u8]) -> Result<Option<ClientRecord>, Status> {
         self.locks().catch_up().await?;
         Ok(self.plane.read(|state| state.clients.of_owner(owner).cloned()))
     }
@@ -44,7 +44,7 @@ impl Server {
     }
 
     /// Whether a client is one of this node's.
-    pub fn has_client(&self, client: &ClientShared) -> bool {
+    pub(crate) fn has_client(&self, client: &ClientShared) -> bool {
         !client.was_removed() || self.clients.lock().owner(client.id).is_some()
     }
 
@@ -55,7 +55,7 @@ impl Server {
     ///
     /// BADSESSION: the client was removed. DELAY: it migrated with its state in the metadata store, and must retry
     /// there.
-    pub async fn ensure_client_present(&self, client: &ClientShared) -> Result<(), Status> {
+    pub(crate) async fn ensure_client_present(&self, client: &ClientShared) -> Result<(), Status> {
         if self.has_client(client) {
             return Ok(());
         }
@@ -118,7 +118,7 @@ impl Server {
     }
 
     /// Frees a client with conflicting state if its lease has expired. Returns whether it was freed.
-    pub async fn expire_if_due(&self, holder: ClientId) -> bool {
+    pub(crate) async fn expire_if_due(&self, holder: ClientId) -> bool {
         if is_host_id(holder.0) {
             return self.expire_host(holder.0).await;
         }
@@ -202,7 +202,7 @@ impl Server {
 
     /// Resolves a conflict with `holder`. Returns `Ok` if its lease had expired and the caller may retry, else
     /// `status`.
-    pub async fn resolve_conflict(&self, holder: ClientId, status: Status) -> Result<(), Status> {
+    pub(crate) async fn resolve_conflict(&self, holder: ClientId, status: Status) -> Result<(), Status> {
         if self.locks().expire(self, holder).await { Ok(()) } else { Err(status) }
     }
 }

@@ -45,7 +45,7 @@ impl Server {
     /// In a cluster the metadata store reserves reclaimable locks. Grace then blocks only clients that are still
     /// reclaiming, and opens with a `deny` mode, since other opens are not known yet. After a restore from backup it
     /// blocks all clients.
-    pub fn in_grace_for(&self, client: &ClientShared, deny: bool) -> bool {
+    pub(crate) fn in_grace_for(&self, client: &ClientShared, deny: bool) -> bool {
         self.in_grace()
             && self.grace.blocks(LockingRequest {
                 has_deny_mode: deny,
@@ -79,7 +79,7 @@ impl Server {
     /// # Errors
     ///
     /// DELAY: the metadata store is unavailable.
-    pub async fn release_unreclaimed(&self, client: ClientId) -> Result<(), Status> {
+    pub(crate) async fn release_unreclaimed(&self, client: ClientId) -> Result<(), Status> {
         let reserves = self.locks().may_show(self, &|state| {
             let record = state.clients.client(client.0);
             let awaited = record.is_some_and(|record| record.reclaim_until_ms.is_some());
@@ -90,7 +90,7 @@ impl Server {
     }
 
     /// Records that a client has finished reclaiming or will never reclaim, and ends the grace period after the last.
-    pub async fn reclaim_done(&self, owner: &[u8]) {
+    pub(crate) async fn reclaim_done(&self, owner: &[u8]) {
         let obsolete = self.plane.read(|state| {
             let record = state.clients.of_owner(owner).filter(|record| record.reclaim_until_ms.is_some());
             record.filter(|record| record.home != self.home()).map(|record| record.clientid)
@@ -125,7 +125,7 @@ impl Server {
     /// # Errors
     ///
     /// DELAY: the metadata store is unavailable.
-    pub async fn open_reclaim(&self, home: Home) -> Result<(), Status> {
+    pub(crate) async fn open_reclaim(&self, home: Home) -> Result<(), Status> {
         let until_ms = self.plane.read(|state| state.now_ms).saturating_add(self.options.grace_ms());
         self.plane.propose(Command::OpenReclaim { home, until_ms }).await.map_err(|_| Status::Delay)?;
         // This replica must show the reclaiming clients before grace begins, or grace would end at once.

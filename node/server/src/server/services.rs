@@ -43,12 +43,12 @@ impl Server {
     }
 
     /// The cluster's records of non-idempotent calls, or `None` on a standalone node.
-    pub fn replay_witness(&self) -> Option<&Arc<ReplayWitness>> {
+    pub(crate) fn replay_witness(&self) -> Option<&Arc<ReplayWitness>> {
         Some(&self.cluster.as_ref()?.replay_witness)
     }
 
     /// The delegation registry, or `None` on a standalone node.
-    pub fn delegation_registry(&self) -> Option<&Arc<dyn DelegationRegistry>> {
+    pub(crate) fn delegation_registry(&self) -> Option<&Arc<dyn DelegationRegistry>> {
         Some(&self.cluster.as_ref()?.delegation_registry)
     }
 

@@ -74,7 +74,7 @@ impl Callbacks {
     }
 
     /// Delivers a reply. Returns `false` if its XID was never used on this connection.
-    pub fn deliver_reply(&self, record: Bytes) -> bool {
+    pub(crate) fn deliver_reply(&self, record: Bytes) -> bool {
         let Some(xid) = record.first_chunk::<4>().map(|xid| u32::from_be_bytes(*xid)) else { return false };
         if let Some(waiting) = self.waiting.lock().remove(&xid) {
             // The caller may have timed out.
@@ -163,7 +163,7 @@ impl BackChannel {
     }
 
     /// Records that the client offered a connection on which this node cannot send callbacks.
-    pub fn set_unreachable(&self) {
+    pub(crate) fn set_unreachable(&self) {
         self.is_unreachable.store(true, Ordering::Relaxed);
     }
 
@@ -182,7 +182,7 @@ impl BackChannel {
     }
 
     /// Whether the client should be asked to bind a connection.
-    pub fn needs_binding(&self) -> bool {
+    pub(crate) fn needs_binding(&self) -> bool {
         let is_suspect = || self.is_unresponsive.load(Ordering::Relaxed) || !self.is_up();
         !self.is_unreachable.load(Ordering::Relaxed) && is_suspect()
     }
@@ -266,7 +266,7 @@ impl BackChannel {
 }
 
 /// The callback credential for a client that specified none that is supported. Linux accepts only this one.
-pub fn default_credential() -> Credential {
+pub(crate) fn default_credential() -> Credential {
     let machine_name = Opaque::new("forebay").unwrap_or_default();
     Credential::Sys(AuthSys { stamp: 0, machine_name, uid: 0, gid: 0, groups: List::default() })
 }

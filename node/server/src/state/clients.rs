@@ -125,22 +125,22 @@ impl ClientShared {
     }
 
     /// Counts a revoked delegation.
-    pub fn count_revoked(&self) {
+    pub(crate) fn count_revoked(&self) {
         self.revoked.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records that the client has freed a revoked delegation.
-    pub fn count_freed(&self) {
+    pub(crate) fn count_freed(&self) {
         self.revoked.fetch_sub(1, Ordering::Relaxed);
     }
 
     /// Records that some of the client's delegations may have been lost.
-    pub fn flag_lost_delegations(&self) {
+    pub(crate) fn flag_lost_delegations(&self) {
         self.needs_test.store(true, Ordering::Relaxed);
     }
 
     /// Whether the client must be told to test its delegations. A possible loss in a failover is reported only once.
-    pub fn take_lost_delegations(&self) -> bool {
+    pub(crate) fn take_lost_delegations(&self) -> bool {
         let needs_test = || self.needs_test.load(Ordering::Relaxed);
         self.revoked.load(Ordering::Relaxed) > 0 || needs_test() && self.needs_test.swap(false, Ordering::Relaxed)
     }
@@ -151,7 +151,7 @@ impl ClientShared {
     }
 
     /// Records a direct or relayed call.
-    pub fn record_call(&self, now: Now, relayed: bool) {
+    pub(crate) fn record_call(&self, now: Now, relayed: bool) {
         self.last_call[usize::from(relayed)].store(now.0, Ordering::Relaxed);
     }
 
@@ -190,7 +190,7 @@ impl ClientShared {
     }
 
     /// Whether its calls may be retransmissions that its failed home node has already executed.
-    pub fn may_retransmit(&self, now: Now) -> bool {
+    pub(crate) fn may_retransmit(&self, now: Now) -> bool {
         self.failed_over_at.is_some_and(|at| now.since(at) < RETRANSMIT_MS)
     }
 
@@ -205,7 +205,7 @@ impl ClientShared {
     }
 
     /// Subscribes to the migration state.
-    pub fn watch_migration(&self) -> watch::Receiver<MigrationState> {
+    pub(crate) fn watch_migration(&self) -> watch::Receiver<MigrationState> {
         self.migration.subscribe()
     }
 
@@ -222,16 +222,16 @@ impl ClientShared {
     }
 
     /// Cancels a migration, unless it has completed.
-    pub fn cancel_migration(&self) {
+    pub(crate) fn cancel_migration(&self) {
         self.migration.cancel();
     }
 
-    pub fn set_migration(&self, state: MigrationState) {
+    pub(crate) fn set_migration(&self, state: MigrationState) {
         self.migration.set(state);
     }
 
     /// Records RECLAIM_COMPLETE. Returns `false` if it was already recorded.
-    pub fn complete_reclaim(&self) -> bool {
+    pub(crate) fn complete_reclaim(&self) -> bool {
         !self.reclaim_complete.swap(true, Ordering::AcqRel)
     }
 }
@@ -296,7 +296,7 @@ pub struct Exchanged {
 
 /// The classification of a CREATE_SESSION.
 #[derive(Debug)]
-pub enum SessionRequest {
+pub(crate) enum SessionRequest {
     /// A retransmission, with the cached reply.
     Replay(CreateSessionOk),
     /// A new session. If it confirms the client, this has the record to store and the client ID that it replaces.
@@ -455,7 +455,7 @@ impl Clients {
     }
 
     /// Returns a client whose recent calls were all relayed.
-    pub fn only_relayed(&self, now: Now) -> Option<ClientId> {
+    pub(crate) fn only_relayed(&self, now: Now) -> Option<ClientId> {
         self.clients
             .values()
             .find(|client| client.confirmed && client.shared.is_only_relayed(now))
@@ -473,7 +473,7 @@ impl Clients {
     }
 
     /// Validates CREATE_SESSION without changing anything (RFC 8881 §18.36.4, phases 1 to 3).
-    pub fn check_session(
+    pub(crate) fn check_session(
         &self,
         request: &CreateSessionArgs,
         principal: ClientPrincipal,
@@ -552,7 +552,7 @@ impl Clients {
 
     /// Checks that a caller may destroy a client or its session. Session IDs are guessable, so a client that Kerberos
     /// authenticated can be destroyed only by the same principal.
-    pub fn check_destroy(&self, id: ClientId, caller: ClientPrincipal) -> Result<(), Status> {
+    pub(crate) fn check_destroy(&self, id: ClientId, caller: ClientPrincipal) -> Result<(), Status> {
         let is_kerberos = |client: &&Client| client.principal.flavor == AuthFlavor::RPCSEC_GSS.0;
         match self.clients.get(&id).filter(is_kerberos) {
             Some(client) if client.principal != caller => Err(Status::WrongCred),
@@ -561,14 +561,10 @@ impl Clients {
     }
 
     /// Removes a session from its client's list.
-    pub fn remove_session(&mut self, id: ClientId, session: SessionId) {
+    pub(crate) fn remove_session(&mut self, id: ClientId, session: SessionId) {
         if let Some(client) = self.clients.get_mut(&id) {
             client.sessions.retain(|other| *other != session);
         }
-    }
-
-    pub fn session_count(&self, id: ClientId) -> usize {
-        self.clients.get(&id).map_or(0, |client| client.sessions.len())
     }
 
     pub fn confirmed(&self, owner: &[u8]) -> Option<ClientId> {
@@ -616,7 +612,7 @@ impl Clients {
     }
 
     /// Removes unconfirmed clients whose lease has expired. They have no state.
-    pub fn drop_stale_unconfirmed(&mut self, lease_ms: u64, now: Now) {
+    pub(crate) fn drop_stale_unconfirmed(&mut self, lease_ms: u64, now: Now) {
         let stale = |client: &Client| !client.confirmed && now.since(client.shared.renewed()) > lease_ms;
         let unconfirmed = &mut self.unconfirmed;
         self.clients.retain(|id, client| {

@@ -51,7 +51,7 @@ pub type ShareBits = u32;
 
 /// The access and deny bits of an open.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ShareMode {
+pub(crate) struct ShareMode {
     pub access: ShareBits,
     pub deny: ShareBits,
 }
@@ -172,13 +172,13 @@ impl StateTable {
     }
 
     /// The shard a stateid names.
-    pub fn of_stateid(&self, stateid: &Stateid) -> Result<MutexGuard<'_, FileTable>, Status> {
+    pub(crate) fn of_stateid(&self, stateid: &Stateid) -> Result<MutexGuard<'_, FileTable>, Status> {
         let shard = stateid.other[0] & !LOCK_FLAG & !delegations::DELEGATION_FLAG;
         self.shards.get(usize::from(shard)).map(Mutex::lock).ok_or(Status::BadStateid)
     }
 
     /// Whether any client has a delegation.
-    pub fn has_delegations(&self) -> bool {
+    pub(crate) fn has_delegations(&self) -> bool {
         self.delegations() > 0
     }
 
@@ -203,7 +203,7 @@ impl StateTable {
     }
 
     /// Frees everything a client holds.
-    pub fn release_client(&self, client: ClientId) {
+    pub(crate) fn release_client(&self, client: ClientId) {
         for shard in &self.shards {
             let pins = shard.lock().release_client(client);
             drop(pins);
@@ -321,7 +321,7 @@ impl FileTable {
     /// Imports an adopted client's stateid from its former home node, and returns whether it was new. The resulting
     /// open allows whatever the file's permissions do. For a lock, `owners` returns the client's lock-owners in the
     /// metadata store.
-    pub fn adopt_stateid(
+    pub(crate) fn adopt_stateid(
         &mut self,
         (file, fsid): (StateKey, u32),
         client: ClientId,
@@ -381,7 +381,7 @@ impl FileTable {
     }
 
     /// Whether this is the client's last open of a file, not counting placeholders.
-    pub fn is_last_open(&self, file: StateKey, client: ClientId, stateid: &Stateid) -> bool {
+    pub(crate) fn is_last_open(&self, file: StateKey, client: ClientId, stateid: &Stateid) -> bool {
         !self.opens_of(file, client).iter().any(|open| open.other != stateid.other && !open.is_placeholder)
     }
 
@@ -440,13 +440,13 @@ impl FileTable {
     }
 
     /// The access and deny bits of an open-owner's open of a file.
-    pub fn open_bits(&self, file: StateKey, client: ClientId, owner: &[u8]) -> (ShareBits, ShareBits) {
+    pub(crate) fn open_bits(&self, file: StateKey, client: ClientId, owner: &[u8]) -> (ShareBits, ShareBits) {
         let own = self.opens_of(file, client).iter().find(|open| open.owner == owner);
         own.map_or((0, 0), |open| (open.access, open.deny))
     }
 
     /// Returns a client with an open by another open-owner that conflicts with these bits.
-    pub fn conflicting_open(
+    pub(crate) fn conflicting_open(
         &self,
         file: StateKey,
         (client, owner): (ClientId, &[u8]),
@@ -459,7 +459,7 @@ impl FileTable {
     }
 
     /// Returns an open's owner, its deny bits, and the lock-owners to release with it, including those in doubt.
-    pub fn of_open(
+    pub(crate) fn of_open(
         &self,
         file: StateKey,
         client: ClientId,
@@ -561,7 +561,7 @@ impl FileTable {
     }
 
     /// Whether a stateid may be from a former home node and not imported yet.
-    pub fn is_unseen(&self, stateid: &Stateid) -> bool {
+    pub(crate) fn is_unseen(&self, stateid: &Stateid) -> bool {
         !is_delegation(&stateid.other) && !self.stateids.contains_key(&stateid.other)
     }
 

@@ -71,14 +71,14 @@ impl Ranges {
     }
 
     /// Unlocks the range for all other lock-owners that conflict with it.
-    pub fn drop_conflicting(&mut self, owner: &LockOwner, range: Range, write: bool) {
+    pub(crate) fn drop_conflicting(&mut self, owner: &LockOwner, range: Range, write: bool) {
         while let Some(conflict) = self.conflict(owner, range, write) {
             self.unlock(&conflict.owner, range);
         }
     }
 
     /// Whether an owner holds any of a range.
-    pub fn holds_any_of(&self, owner: &LockOwner, range: Range) -> bool {
+    pub(crate) fn holds_any_of(&self, owner: &LockOwner, range: Range) -> bool {
         self.held.iter().any(|(other, pieces)| **other == *owner && pieces.first_conflict(range, true).is_some())
     }
 
@@ -93,7 +93,7 @@ impl Ranges {
     }
 
     /// Releases all locks of one client.
-    pub fn release_client(&mut self, client: ClientId) {
+    pub(crate) fn release_client(&mut self, client: ClientId) {
         self.held.retain(|(owner, _)| owner.client != client);
     }
 

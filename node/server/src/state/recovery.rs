@@ -42,7 +42,7 @@ impl Recovery {
     }
 
     /// Returns the milliseconds left in the grace period, or 0 if there is none.
-    pub fn left_ms(&self, now: Now) -> u64 {
+    pub(crate) fn left_ms(&self, now: Now) -> u64 {
         self.ends.map_or(0, |ends| ends.since(now))
     }
 
@@ -54,7 +54,7 @@ impl Recovery {
 }
 
 /// Applies the grace rules to an OPEN or LOCK: reclaims are allowed only during grace, and other requests only after.
-pub fn check_grace(client: &ClientShared, reclaim: bool, in_grace: bool) -> Result<(), Status> {
+pub(crate) fn check_grace(client: &ClientShared, reclaim: bool, in_grace: bool) -> Result<(), Status> {
     match (reclaim, in_grace) {
         (true, _) if client.reclaim_complete() => Err(Status::NoGrace),
         (true, false) => Err(Status::NoGrace),

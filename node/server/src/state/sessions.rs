@@ -38,7 +38,7 @@ use super::{
 
 /// The server's limits for a fore channel.
 #[derive(Clone, Copy, Debug)]
-pub struct ChannelLimits {
+pub(crate) struct ChannelLimits {
     /// Longest request and response record.
     pub record: u32,
     /// Maximum size of a cached reply. A session's cache holds at most one per slot.
@@ -90,7 +90,7 @@ pub struct Session {
 
 /// Counts a call that waits for another client, until dropped.
 #[derive(Debug)]
-pub struct WaitGuard<'a>(&'a AtomicU32);
+pub(crate) struct WaitGuard<'a>(&'a AtomicU32);
 
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
@@ -143,7 +143,7 @@ impl Session {
     }
 
     /// Sets the callback credential to the first offered one that is not RPCSEC_GSS. Returns `false` if there is none.
-    pub fn set_callback_security(&self, security: &[CallbackSecurity]) -> bool {
+    pub(crate) fn set_callback_security(&self, security: &[CallbackSecurity]) -> bool {
         let credential = security.iter().find_map(|security| match security {
             CallbackSecurity::None => Some(Credential::None),
             CallbackSecurity::Sys(sys) => Some(Credential::Sys(sys.clone())),
@@ -159,13 +159,8 @@ impl Session {
     }
 
     /// Sends a callback and returns its status, or `None` if the client may not have received it.
-    pub async fn callback_status(&self, op: CallbackOp) -> Option<Status> {
+    pub(crate) async fn callback_status(&self, op: CallbackOp) -> Option<Status> {
         self.call(op).await.map(|(status, _)| status)
-    }
-
-    /// Sends a callback and returns the operation's result.
-    pub async fn callback_result(&self, op: CallbackOp) -> Option<CallbackReply> {
-        self.call(op).await.and_then(|(_, reply)| reply)
     }
 
     async fn call(&self, op: CallbackOp) -> Option<(Status, Option<CallbackReply>)> {
@@ -190,7 +185,7 @@ impl Session {
 
     /// Counts a call that waits for another client. Returns `None` if half of the slots are waiting already. The rest
     /// is reserved for other calls, including those that other clients wait for.
-    pub fn wait_for_others(&self) -> Option<WaitGuard<'_>> {
+    pub(crate) fn wait_for_others(&self) -> Option<WaitGuard<'_>> {
         let before = self.waiting.fetch_add(1, Ordering::Relaxed);
         let waiting = WaitGuard(&self.waiting);
         (before < self.fore.max_requests.div_ceil(2)).then_some(waiting)
@@ -268,7 +263,7 @@ impl Session {
 }
 
 /// Negotiates the attributes of the fore and back channels for CREATE_SESSION.
-pub fn negotiate(
+pub(crate) fn negotiate(
     request: &CreateSessionArgs,
     limits: ChannelLimits,
 ) -> Result<(ChannelAttributes, ChannelAttributes), Status> {
@@ -349,7 +344,7 @@ impl Sessions {
         self.of_client(client).into_iter().find(|session| session.back.is_up())
     }
 
-    pub fn remove_client(&self, client: ClientId) {
+    pub(crate) fn remove_client(&self, client: ClientId) {
         let mut table = self.table.write();
         for id in table.by_client.remove(&client).unwrap_or_default() {
             table.sessions.remove(&id);

@@ -12,7 +12,7 @@ const GROUPS_MAX: usize = 8 << 10;
 /// Maximum size of a passwd entry: name, home directory and shell.
 const ENTRY_MAX: usize = 1 << 20;
 
-pub struct System;
+pub(crate) struct System;
 
 impl NameService for System {
     fn find(&self, key: &UserKey) -> io::Result<Option<User>> {

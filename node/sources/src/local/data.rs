@@ -176,7 +176,7 @@ impl LocalSource {
 
     /// Like [`LocalSource::commit`], but also flushes owner, mode and times, which `fdatasync` may skip. Does nothing
     /// for symbolic links, FIFOs, sockets and devices, which cannot be synced.
-    pub fn commit_all(&self, file: &LocalFile) -> Result<(), SourceError> {
+    pub(crate) fn commit_all(&self, file: &LocalFile) -> Result<(), SourceError> {
         match file.kind() {
             FileKind::Directory => self.commit(file),
             FileKind::Regular => {

@@ -67,7 +67,7 @@ impl LocalSource {
 
     /// Copies up to `len` bytes inside the kernel where it can; less at the end of `from`, and at most 256 MiB a call.
     /// Permission to read `from` and write `to` MUST have been checked. `EINVAL` for ranges of one file that overlap.
-    pub fn copy_range(
+    pub(crate) fn copy_range(
         &self,
         cred: &Credentials,
         from: &LocalFile,

@@ -43,7 +43,7 @@ pub struct Identity {
 
 impl Identity {
     /// Switches to `cred`. `EPERM` if the thread already has an identity or the kernel refuses.
-    pub fn assume(cred: &Credentials) -> Result<Self, SourceError> {
+    pub(crate) fn assume(cred: &Credentials) -> Result<Self, SourceError> {
         if ACTIVE.get() {
             return Err(Errno::PERM.into());
         }

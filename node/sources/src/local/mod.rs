@@ -243,7 +243,7 @@ impl LocalSource {
     /// write descriptors. Returns the number of deleted objects.
     ///
     /// Call this periodically (every 10 s) on a blocking thread: it flushes data that clients never committed.
-    pub fn release_deleted(&self) -> usize {
+    pub(crate) fn release_deleted(&self) -> usize {
         self.streams.clear();
         self.watches.sweep();
         self.sweep_change_tracker();

@@ -92,6 +92,8 @@ mod tests {
 
     use std::time::Duration;
 
+    use forebay_vfs::remote::SourceCalls as _;
+
     use super::*;
     use crate::{
         counters::SourceCounters,

@@ -54,7 +54,7 @@ impl AlignedBuffer {
     ///
     /// # Safety
     /// `fill` must initialize as many leading bytes as it returns, and must not return more than the slice's length.
-    pub unsafe fn filled_by<E>(
+    pub(crate) unsafe fn filled_by<E>(
         blocks: usize,
         fill: impl FnOnce(&mut [MaybeUninit<u8>]) -> Result<usize, E>,
     ) -> Result<Self, E> {

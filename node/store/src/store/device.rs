@@ -45,7 +45,7 @@ pub trait Device: Send + Sync + std::fmt::Debug {
 
 /// A file or a block device.
 #[derive(Debug)]
-pub struct FileDevice {
+pub(crate) struct FileDevice {
     file: File,
     path: PathBuf,
     identity: (u64, u64),

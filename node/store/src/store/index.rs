@@ -465,7 +465,7 @@ impl Index {
     }
 
     /// Whether `file` has chunks that are charged to `export`.
-    pub fn belongs_to(&self, file: u128, export: u64) -> bool {
+    pub(crate) fn belongs_to(&self, file: u128, export: u64) -> bool {
         let (hash, at) = self.hash(file);
         let words = file_words(file);
         let export_of = |entry: &FileEntry| self.usage.exports.get(usize::from(entry.export)).map(|usage| usage.export);

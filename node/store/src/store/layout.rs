@@ -11,17 +11,17 @@ use super::super::key::{CHUNK_MAX, ChunkKey};
 /// The block size. All device I/O is in whole blocks.
 pub const BLOCK: usize = 4096;
 /// The format version that this binary reads and writes.
-pub const FORMAT_VERSION: u32 = 1;
+pub(crate) const FORMAT_VERSION: u32 = 1;
 /// Blocks before the first segment.
-pub const FIRST_SEGMENT_BLOCK: u64 = 16;
+pub(crate) const FIRST_SEGMENT_BLOCK: u64 = 16;
 /// Blocks at the start of a segment, which hold two copies of its header.
-pub const SEGMENT_HEADER_BLOCKS: u32 = 2;
+pub(crate) const SEGMENT_HEADER_BLOCKS: u32 = 2;
 /// Bytes before a record's payload.
-pub const RECORD_HEADER: usize = 128;
+pub(crate) const RECORD_HEADER: usize = 128;
 /// Bytes of a summary entry.
-pub const SUMMARY_ENTRY: usize = 64;
+pub(crate) const SUMMARY_ENTRY: usize = 64;
 /// Maximum keys in one tombstone list, which must fit in one block.
-pub const TOMBSTONES_MAX: usize = (BLOCK - RECORD_HEADER) / KEY_BYTES;
+pub(crate) const TOMBSTONES_MAX: usize = (BLOCK - RECORD_HEADER) / KEY_BYTES;
 
 const KEY_BYTES: usize = 28;
 const SUPERBLOCK_MAGIC: u64 = u64::from_le_bytes(*b"FBCACHE\n");
@@ -145,7 +145,7 @@ impl Superblock {
     }
 
     /// The first block of a segment.
-    pub fn segment_start(&self, slot: u32) -> u64 {
+    pub(crate) fn segment_start(&self, slot: u32) -> u64 {
         FIRST_SEGMENT_BLOCK + u64::from(slot) * u64::from(self.segment_blocks)
     }
 
@@ -207,7 +207,7 @@ impl SegmentHeader {
 /// Records how much of the log is on stable storage: a log that ends earlier has lost its tail. It is written
 /// alternately to the two blocks after the superblocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Checkpoint {
+pub(crate) struct Checkpoint {
     /// Sequence number of the last record.
     pub record: u64,
 }
@@ -244,7 +244,7 @@ impl Checkpoint {
 
 /// The last block of a sealed segment, which locates its summary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Footer {
+pub(crate) struct Footer {
     /// The tag from the segment's header.
     pub tag: u64,
     /// Block of the summary within the segment.
@@ -289,7 +289,7 @@ impl Footer {
 }
 
 /// The size in blocks of a summary with this many entries.
-pub fn summary_blocks(entries: usize) -> u32 {
+pub(crate) fn summary_blocks(entries: usize) -> u32 {
     u32::try_from((entries * SUMMARY_ENTRY).div_ceil(BLOCK)).unwrap_or(u32::MAX)
 }
 
@@ -344,7 +344,7 @@ pub struct Record {
 }
 
 /// An empty chunk record, for use with struct update syntax.
-pub const CHUNK_RECORD_DEFAULTS: Record = Record {
+pub(crate) const CHUNK_RECORD_DEFAULTS: Record = Record {
     kind: RecordKind::Chunk,
     pinned: false,
     sequence: 0,
@@ -423,7 +423,7 @@ pub struct RecordHeader {
 }
 
 /// Blocks of a chunk's record.
-pub fn chunk_blocks(length: u32) -> u32 {
+pub(crate) fn chunk_blocks(length: u32) -> u32 {
     u32::try_from((RECORD_HEADER + length as usize).div_ceil(BLOCK)).expect("24 bits of length")
 }
 
@@ -471,7 +471,7 @@ impl SummaryEntry {
 ///
 /// # Errors
 /// The hash does not match, or an entry is invalid.
-pub fn decode_summary(bytes: &[u8], footer: &Footer) -> Result<Vec<SummaryEntry>, DecodeError> {
+pub(crate) fn decode_summary(bytes: &[u8], footer: &Footer) -> Result<Vec<SummaryEntry>, DecodeError> {
     let bytes = bytes.get(..footer.entries as usize * SUMMARY_ENTRY).ok_or(DecodeError::Damaged)?;
     if xxh3_64(bytes) != footer.summary_hash {
         return Err(DecodeError::Damaged);
@@ -480,7 +480,7 @@ pub fn decode_summary(bytes: &[u8], footer: &Footer) -> Result<Vec<SummaryEntry>
 }
 
 /// Encodes the payload of a tombstone list.
-pub fn encode_keys(keys: &[ChunkKey]) -> Vec<u8> {
+pub(crate) fn encode_keys(keys: &[ChunkKey]) -> Vec<u8> {
     let mut out = Vec::with_capacity(keys.len() * KEY_BYTES);
     for key in keys {
         out.extend_from_slice(&key.file.to_le_bytes());
@@ -494,7 +494,7 @@ pub fn encode_keys(keys: &[ChunkKey]) -> Vec<u8> {
 ///
 /// # Errors
 /// The bytes are not a whole number of keys.
-pub fn decode_keys(bytes: &[u8]) -> Result<Vec<ChunkKey>, DecodeError> {
+pub(crate) fn decode_keys(bytes: &[u8]) -> Result<Vec<ChunkKey>, DecodeError> {
     if !bytes.len().is_multiple_of(KEY_BYTES) {
         return Err(DecodeError::Damaged);
     }

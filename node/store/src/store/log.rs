@@ -29,7 +29,7 @@ use crate::key::CHUNK_MAX;
 /// Batch size in blocks. Devices are fastest with large writes, and a larger batch would only add latency.
 const BATCH_BLOCKS: usize = 1024;
 /// Segments kept free, so that one is still available after a crash during reclamation.
-pub const FREE_TARGET: usize = 2;
+pub(crate) const FREE_TARGET: usize = 2;
 
 /// A segment that is no longer written to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -110,7 +110,7 @@ pub struct Log {
 
 /// The limit on pinned bytes: [`super::PINNED_PERCENT`] of the space that 1 MiB chunks are sure to fit in, excluding
 /// the reserved segments.
-pub fn pin_limit(superblock: &Superblock) -> u64 {
+pub(crate) fn pin_limit(superblock: &Superblock) -> u64 {
     let segments = u64::from(superblock.segments.saturating_sub(FREE_TARGET as u32 + 2));
     let slack = chunk_blocks(1 << 20).min(superblock.segment_blocks / 4);
     let blocks = u64::from(superblock.segment_blocks - slack);
@@ -167,7 +167,7 @@ impl Log {
     }
 
     /// Approximately how many blocks of records still fit in the open segment.
-    pub fn free_blocks(&self) -> u32 {
+    pub(crate) fn free_blocks(&self) -> u32 {
         let segment = self.medium.superblock.segment_blocks;
         self.open.as_ref().map_or(0, |open| {
             let left = segment.saturating_sub(open.next_block + summary_blocks(open.entries.len()) + 2);
@@ -177,7 +177,7 @@ impl Log {
     }
 
     /// The open segment and its entries.
-    pub fn open_entries(&self) -> Option<(Sealed, &[SummaryEntry])> {
+    pub(crate) fn open_entries(&self) -> Option<(Sealed, &[SummaryEntry])> {
         self.open.as_ref().map(|open| (open.sealed, open.entries.as_slice()))
     }
 
@@ -290,7 +290,7 @@ impl Log {
     }
 
     /// Whether a waiter or a tombstone needs [`Log::sync`].
-    pub fn needs_sync(&self) -> bool {
+    pub(crate) fn needs_sync(&self) -> bool {
         !self.waiters.is_empty() || self.written_tombstones > 0
     }
 
@@ -298,7 +298,7 @@ impl Log {
     ///
     /// # Errors
     /// Device I/O fails.
-    pub fn seal(&mut self, store: &Store) -> io::Result<()> {
+    pub(crate) fn seal(&mut self, store: &Store) -> io::Result<()> {
         self.write_batch(store)?;
         if let Some(open) = self.open.take() {
             let Sealed { slot, tag, .. } = open.sealed;

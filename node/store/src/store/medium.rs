@@ -31,7 +31,7 @@ const COPY_BELOW: u32 = 64 << 10;
 
 /// Why a chunk could not be read.
 #[derive(Debug)]
-pub enum ReadError {
+pub(crate) enum ReadError {
     /// The device returned an error.
     Io(io::Error),
     /// The record failed verification.
@@ -60,7 +60,7 @@ impl Medium {
     }
 
     /// Records the tag of a slot's new segment.
-    pub fn set_tag(&self, slot: u32, tag: u64) {
+    pub(crate) fn set_tag(&self, slot: u32, tag: u64) {
         if let Some(stored) = self.tags.get(slot as usize) {
             stored.store(tag, Ordering::Release);
         }
@@ -75,7 +75,7 @@ impl Medium {
     ///
     /// # Errors
     /// See [`ReadError`]. A chunk whose segment has been reused since the lookup is reported as corrupt.
-    pub fn read_chunk(&self, key: &ChunkKey, chunk: &Chunk) -> Result<Bytes, ReadError> {
+    pub(crate) fn read_chunk(&self, key: &ChunkKey, chunk: &Chunk) -> Result<Bytes, ReadError> {
         let slot = self.superblock.slot_of(chunk.block).ok_or(ReadError::Corrupt)?;
         let tag = self.tag(slot);
         let buffer = self.device.read(u64::from(chunk.block), chunk.blocks() as usize).map_err(ReadError::Io)?;
@@ -111,7 +111,7 @@ impl Medium {
     ///
     /// # Errors
     /// Device I/O fails.
-    pub fn segment_header(&self, slot: u32) -> io::Result<Result<SegmentHeader, DecodeError>> {
+    pub(crate) fn segment_header(&self, slot: u32) -> io::Result<Result<SegmentHeader, DecodeError>> {
         let bytes = self.device.read(self.block(slot, 0), SEGMENT_HEADER_BLOCKS as usize)?;
         let mut best: Result<SegmentHeader, DecodeError> = Err(DecodeError::Damaged);
         for copy in bytes.chunks_exact(BLOCK) {
@@ -132,7 +132,7 @@ impl Medium {
     ///
     /// # Errors
     /// Device I/O fails.
-    pub fn write_segment_header(&self, slot: u32, header: &SegmentHeader) -> io::Result<()> {
+    pub(crate) fn write_segment_header(&self, slot: u32, header: &SegmentHeader) -> io::Result<()> {
         let mut blocks = AlignedBuffer::zeroed(SEGMENT_HEADER_BLOCKS as usize);
         let encoded = header.encode(self.superblock.uuid);
         blocks.chunks_exact_mut(BLOCK).for_each(|block| block.copy_from_slice(&encoded));
@@ -143,7 +143,7 @@ impl Medium {
     ///
     /// # Errors
     /// Device I/O fails.
-    pub fn write_checkpoint(&self, record: u64, index: u64) -> io::Result<()> {
+    pub(crate) fn write_checkpoint(&self, record: u64, index: u64) -> io::Result<()> {
         let mut block = AlignedBuffer::zeroed(1);
         block.copy_from_slice(&Checkpoint { record }.encode(self.superblock.uuid));
         self.device.write(Checkpoint::BLOCK + index % 2, &block)
@@ -153,7 +153,7 @@ impl Medium {
     ///
     /// # Errors
     /// Device I/O fails.
-    pub fn checkpoint(&self) -> io::Result<u64> {
+    pub(crate) fn checkpoint(&self) -> io::Result<u64> {
         let bytes = self.device.read(Checkpoint::BLOCK, 2)?;
         let copies = bytes.chunks_exact(BLOCK).filter_map(|copy| Checkpoint::decode(copy, self.superblock.uuid).ok());
         Ok(copies.map(|checkpoint| checkpoint.record).max().unwrap_or(0))
@@ -163,7 +163,7 @@ impl Medium {
     ///
     /// # Errors
     /// Device I/O fails.
-    pub fn footer(&self, slot: u32, tag: u64) -> io::Result<Option<Footer>> {
+    pub(crate) fn footer(&self, slot: u32, tag: u64) -> io::Result<Option<Footer>> {
         let last = self.superblock.segment_blocks - 1;
         let bytes = self.device.read(self.block(slot, last), 1)?;
         Ok(Footer::decode(&bytes, self.superblock.uuid, tag, self.superblock.segment_blocks).ok())
@@ -190,7 +190,7 @@ impl Medium {
     ///
     /// # Errors
     /// Device I/O fails.
-    pub fn write_summary(&self, slot: u32, tag: u64, end: u32, entries: &[SummaryEntry]) -> io::Result<()> {
+    pub(crate) fn write_summary(&self, slot: u32, tag: u64, end: u32, entries: &[SummaryEntry]) -> io::Result<()> {
         self.write_footer(slot, &self.write_entries(slot, tag, end, entries)?)
     }
 
@@ -222,7 +222,7 @@ impl Medium {
     ///
     /// # Errors
     /// Device I/O fails.
-    pub fn tombstones(&self, slot: u32, entry: &SummaryEntry) -> io::Result<Option<Vec<ChunkKey>>> {
+    pub(crate) fn tombstones(&self, slot: u32, entry: &SummaryEntry) -> io::Result<Option<Vec<ChunkKey>>> {
         let bytes = self.device.read(self.block(slot, entry.block), 2)?;
         let tag = self.tag(slot);
         Ok(bytes.chunks_exact(BLOCK).find_map(|copy| {

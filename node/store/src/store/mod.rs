@@ -60,7 +60,7 @@ pub mod writer;
 
 pub const SMALL_CHUNK_MAX: usize = 256 << 10;
 /// The percentage of the store that may be pinned. With more, reclamation would free too little space.
-pub const PINNED_PERCENT: u64 = 80;
+pub(crate) const PINNED_PERCENT: u64 = 80;
 
 /// Pinning would exceed the limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -350,12 +350,6 @@ impl Store {
         let bytes = core.index.estimated_memory() + core.ghosts.memory() as u64;
         drop(core);
         self.ram.set_overhead(self.row, bytes);
-    }
-
-    /// Memory used by the index, in bytes.
-    pub fn index_memory(&self) -> usize {
-        let core = self.core.lock();
-        core.index.memory() + core.ghosts.memory()
     }
 }
 

@@ -20,7 +20,7 @@ use super::{
 };
 
 /// The store's file name, if its path is a directory.
-pub const FILE_NAME: &str = "forebay.cache";
+pub(crate) const FILE_NAME: &str = "forebay.cache";
 /// The minimum store size that is reported to users. The check itself requires four segments.
 pub const BYTES_MIN: u64 = 20 << 20;
 /// Block numbers are 32 bits wide.

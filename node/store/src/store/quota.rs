@@ -23,7 +23,7 @@ struct Cursor {
 
 /// Cursors of exports that have a quota.
 #[derive(Debug, Default)]
-pub struct Quotas {
+pub(crate) struct Quotas {
     cursors: HashMap<u64, Cursor>,
 }
 

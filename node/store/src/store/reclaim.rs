@@ -105,7 +105,7 @@ impl Log {
     ///
     /// # Errors
     /// Device I/O fails.
-    pub fn reclaim_oldest(&mut self, store: &Store, needed: u32) -> io::Result<()> {
+    pub(crate) fn reclaim_oldest(&mut self, store: &Store, needed: u32) -> io::Result<()> {
         let Some(oldest) = self.sealed.front().copied() else { return Ok(()) };
         let entries = self.medium.summary(oldest.slot, oldest.tag)?;
         let survey = self.survey(store, oldest, entries.as_deref().unwrap_or_default());
@@ -117,7 +117,7 @@ impl Log {
     ///
     /// # Errors
     /// Device I/O fails.
-    pub fn reclaim_within(&mut self, store: &Store, blocks: u32) -> io::Result<()> {
+    pub(crate) fn reclaim_within(&mut self, store: &Store, blocks: u32) -> io::Result<()> {
         let Some(oldest) = self.sealed.front().copied() else { return Ok(()) };
         let entries = self.medium.summary(oldest.slot, oldest.tag)?;
         let survivors = self.survey(store, oldest, entries.as_deref().unwrap_or_default()).survivors(blocks);
@@ -133,7 +133,7 @@ impl Log {
     ///
     /// # Errors
     /// Device I/O fails.
-    pub fn discard_oldest(&mut self, store: &Store) -> io::Result<()> {
+    pub(crate) fn discard_oldest(&mut self, store: &Store) -> io::Result<()> {
         let Some(oldest) = self.sealed.front().copied() else { return Ok(()) };
         let entries = self.medium.summary(oldest.slot, oldest.tag)?;
         self.free_segment(store, oldest, entries)

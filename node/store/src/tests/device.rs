@@ -72,7 +72,7 @@ impl TestDevice {
     }
 
     /// The image after a power cut: a random subset of the unsynced blocks survives.
-    pub fn after_power_cut(&self, rng: &mut Rng) -> Vec<u8> {
+    pub(crate) fn after_power_cut(&self, rng: &mut Rng) -> Vec<u8> {
         let image = self.image.lock();
         let mut survived = image.durable.clone();
         let survival = rng.u64(..5);

@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// Locked while a test starts a process. Until its exec, the child shares the files of all tests, and their locks.
-pub static SPAWNING: Mutex<()> = Mutex::new(());
+pub(crate) static SPAWNING: Mutex<()> = Mutex::new(());
 
 /// Opens a store that was open before, once no child process can hold its lock.
 fn reopen(options: CacheOptions) -> Arc<Cache> {

@@ -334,7 +334,7 @@ async fn pin_of_a_part_leaves_out_copies_that_are_still_queued() {
     let cache = full_cache();
     for index in 1..50 {
         cache.receive(key(1, index), Bytes::from_static(&DATA), durable(), Claim::HotCopy).await;
-        cache.pin_part(1, &|index| index == 0).await.unwrap();
+        cache.pin(1, Some(0), Some(&|index| index == 0)).await.unwrap();
         cache.flush().await.unwrap();
         assert_eq!(cache.stats().pinned_bytes, 0);
     }

@@ -56,7 +56,7 @@ pub fn superblock(segment_blocks: u32, segments: u32) -> Superblock {
 }
 
 /// An in-memory device formatted with an empty store.
-pub fn formatted(superblock: &Superblock) -> Arc<TestDevice> {
+pub(crate) fn formatted(superblock: &Superblock) -> Arc<TestDevice> {
     let device = Arc::new(TestDevice::new(vec![0; usize::try_from(superblock.blocks()).unwrap() * BLOCK]));
     open::write_superblock(device.as_ref(), superblock).unwrap();
     device
@@ -87,11 +87,11 @@ pub fn now() -> u64 {
     1_700_000_100
 }
 
-pub fn cache_on(device: &Arc<TestDevice>, options: &CacheOptions) -> Arc<Cache> {
+pub(crate) fn cache_on(device: &Arc<TestDevice>, options: &CacheOptions) -> Arc<Cache> {
     Cache::open_with(options, Some(opener(device)), now, Duration::from_millis(20)).unwrap()
 }
 
 /// A cache whose RAM holds nothing, so that everything comes from the device.
-pub fn without_ram(device: &Arc<TestDevice>) -> Arc<Cache> {
+pub(crate) fn without_ram(device: &Arc<TestDevice>) -> Arc<Cache> {
     cache_on(device, &options(1))
 }

@@ -129,7 +129,7 @@ pub fn sampled(call: u64, attributes: impl FnOnce() -> Vec<KeyValue>) -> Option<
 }
 
 /// Starts a child span of `parent`, which may belong to this node or another.
-pub fn child_span(
+pub(crate) fn child_span(
     parent: &SpanContext,
     kind: SpanKind,
     name: Cow<'static, str>,
@@ -141,7 +141,7 @@ pub fn child_span(
 }
 
 /// Records a child span of `parent` that has just ended and lasted `elapsed`.
-pub fn record_child_span(
+pub(crate) fn record_child_span(
     parent: &SpanContext,
     name: String,
     elapsed: Duration,

@@ -10,8 +10,8 @@ use std::{
 
 use forebay_admin::exports::ExportList;
 use forebay_client::Session;
-use forebay_fixtures::{Lab, Running, model::Files, ops, run, status};
-use forebay_proto::nfs4::{FileHandle, OpReply, Stateid, Status, types::LockType};
+use forebay_fixtures::{Lab, Running, model::Files, ops, status};
+use forebay_proto::nfs4::{FileHandle, LockType, OpReply, Stateid, Status};
 use forebay_server::front::listener;
 use forebay_vfs::Time;
 use serde::{Deserialize, Serialize};

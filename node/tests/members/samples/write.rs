@@ -3,7 +3,7 @@
 use std::{path::Path, process::Stdio, time::Duration};
 
 use forebay_fixtures::{ops, process::bind_to_thread};
-use forebay_proto::nfs4::types::LockType;
+use forebay_proto::nfs4::LockType;
 use tokio::time::sleep;
 
 use super::{EXPORTS, FILES, HOLDER, Manifest, STORED, Sample, Source, command, exports, source_address, succeed, tar};

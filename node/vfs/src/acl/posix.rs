@@ -96,7 +96,7 @@ impl PosixAcl {
     }
 
     /// Decodes a list of NFSACL, in which even a minimal ACL has a mask.
-    pub fn from_nfsacl(entries: &[Entry]) -> Option<Self> {
+    pub(crate) fn from_nfsacl(entries: &[Entry]) -> Option<Self> {
         let untagged =
             entries.iter().map(|entry| Entry::new(entry.tag & !nfsacl::DEFAULT_TAG, entry.id, entry.permissions));
         let mut acl = Self::from_entries(untagged)?;
@@ -135,8 +135,7 @@ impl PosixAcls {
     pub fn to_nfsacl(&self, mask: u32, owners: (u32, u32)) -> Option<Acls> {
         let access = self.access.to_nfsacl(owners, 0);
         let default = self.default.as_ref().map(|acl| acl.to_nfsacl(owners, nfsacl::DEFAULT_TAG)).unwrap_or_default();
-        let mut acls = Acls::default();
-        acls.mask = mask;
+        let mut acls = Acls { mask, ..Acls::default() };
         if mask & (nfsacl::ACCESS | nfsacl::ACCESS_COUNT) != 0 {
             acls.access_count = u32::try_from(access.len()).ok()?;
         }

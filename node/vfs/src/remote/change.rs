@@ -72,7 +72,6 @@ pub enum Change<'a> {
 
 /// The result of a [`Change`].
 #[derive(Clone, Debug)]
-#[expect(clippy::large_enum_variant, reason = "it lives only for one call")]
 pub enum Changed {
     Written(Written),
     Committed(Committed),

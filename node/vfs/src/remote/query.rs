@@ -53,7 +53,6 @@ pub enum Query {
 
 /// The result of a [`Query`].
 #[derive(Clone, Debug)]
-#[expect(clippy::large_enum_variant, reason = "the large variants are the frequent ones")]
 pub enum Answer {
     Object(ObjectInfo),
     Lookup(LookupResult),

@@ -20,7 +20,7 @@ use crate::ring_history::replicas;
 /// Maximum number of records, at about 400 bytes each.
 const RECORDS_MAX: usize = 1 << 20;
 /// How long a mutation waits for a client whose home node has failed or does not respond for it.
-pub const ORPHAN_REVOKE_MS: u64 = forebay_vfs::delegation::UNREACHABLE_HOLDER_WAIT_MS;
+pub(crate) const ORPHAN_REVOKE_MS: u64 = forebay_vfs::delegation::UNREACHABLE_HOLDER_WAIT_MS;
 /// If a client was not found missing for this long, it may have been reachable meanwhile, and the wait restarts.
 const ORPHAN_RESET_MS: u64 = 5_000;
 /// How long records count as incomplete after a possible loss: the longest client lease, four minutes.
@@ -50,7 +50,7 @@ pub type Cursor = Option<RecordKey>;
 
 /// The keys of all records at one time.
 #[derive(Debug)]
-pub struct KeySnapshot {
+pub(crate) struct KeySnapshot {
     pub keys: Vec<RecordKey>,
     /// The count of records received until then, for [`DelegationTable::remove_moved`].
     pub received: u64,
@@ -75,7 +75,7 @@ struct Record {
 
 /// This node's delegation records.
 #[derive(Debug, Default)]
-pub struct DelegationTable {
+pub(crate) struct DelegationTable {
     records: BTreeMap<RecordKey, Record>,
     files: HashMap<FileKey, Vec<u64>>,
     cooldown: RecallCooldown<FileKey, RandomState>,
@@ -101,7 +101,7 @@ enum Completeness {
 
 /// The records that a ring change moves.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct HandoverPlan {
+pub(crate) struct HandoverPlan {
     /// The records to send to each new replica.
     pub transfers: BTreeMap<NodeId, Vec<RecordKey>>,
     /// The records for which this node is no longer a replica.

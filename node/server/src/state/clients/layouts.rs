@@ -55,7 +55,7 @@ impl Layouts {
 
 impl ClientShared {
     /// Counts a new layout, and returns the `seqid` of its stateid.
-    pub fn next_layout(&self) -> u32 {
+    pub(crate) fn next_layout(&self) -> u32 {
         self.layouts.granted.fetch_add(1, Ordering::Relaxed).wrapping_add(1)
     }
 
@@ -96,7 +96,7 @@ impl ClientShared {
     }
 
     /// Counts a READ at this node for which the client could have used a layout.
-    pub fn count_local_read(&self) {
+    pub(crate) fn count_local_read(&self) {
         self.layouts.local_reads.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -108,7 +108,7 @@ impl ClientShared {
     }
 
     /// Schedules up to `tries` more attempts at a layout recall.
-    pub fn recall_again(&self, tries: u32) {
+    pub(crate) fn recall_again(&self, tries: u32) {
         self.layouts.recalls.fetch_max(tries, Ordering::Relaxed);
     }
 
@@ -121,12 +121,12 @@ impl ClientShared {
 
 impl Clients {
     /// Schedules a layout recall for all clients.
-    pub fn recall_layouts(&self) {
+    pub(crate) fn recall_layouts(&self) {
         self.clients.values().for_each(|client| client.shared.recall_layouts());
     }
 
     /// Takes the clients whose layout recall is due, each with its remaining attempts.
-    pub fn take_layout_recalls(&self, now: Now) -> Vec<(Arc<ClientShared>, u32)> {
+    pub(crate) fn take_layout_recalls(&self, now: Now) -> Vec<(Arc<ClientShared>, u32)> {
         let all = self.clients.values().map(|client| &client.shared);
         all.filter_map(|client| Some((client.clone(), client.take_recalls(now)?))).collect()
     }

@@ -247,7 +247,7 @@ impl FileTable {
     }
 
     /// Stores a delegation's ID in the registry. Returns `false` if it was recalled or removed during registration.
-    pub fn set_registration(&mut self, file: StateKey, stateid: &Stateid, id: RegistryId) -> bool {
+    pub(crate) fn set_registration(&mut self, file: StateKey, stateid: &Stateid, id: RegistryId) -> bool {
         let entry = self.delegations.find_mut(file, stateid);
         entry.is_some_and(|entry| {
             entry.info.kept_as = Some(id);
@@ -257,7 +257,12 @@ impl FileTable {
 
     /// Marks other clients' delegations as recalled, and starts the cooldown. Returns those that were not
     /// recalled before, or `None` if there is no conflict.
-    pub fn begin_recall(&mut self, file: StateKey, by: Option<ClientId>, now: Now) -> Option<Vec<DelegationInfo>> {
+    pub(crate) fn begin_recall(
+        &mut self,
+        file: StateKey,
+        by: Option<ClientId>,
+        now: Now,
+    ) -> Option<Vec<DelegationInfo>> {
         let entries = self.delegations.files.get_mut(&file)?;
         let mut conflicting = entries.iter_mut().filter(|entry| Some(entry.info.client) != by).peekable();
         conflicting.peek()?;
@@ -271,7 +276,7 @@ impl FileTable {
     }
 
     /// Whether a client other than `by` has a delegation of the file.
-    pub fn is_delegated_to_another(&self, file: StateKey, by: Option<ClientId>) -> bool {
+    pub(crate) fn is_delegated_to_another(&self, file: StateKey, by: Option<ClientId>) -> bool {
         self.delegations.has_conflict(file, by)
     }
 
@@ -362,7 +367,7 @@ impl FileTable {
 
     /// Whether a client has a delegation of a file that another client is mutating or may mutate. That can happen only
     /// after an adoption.
-    pub fn is_changed_by_another(&self, file: StateKey, client: ClientId) -> bool {
+    pub(crate) fn is_changed_by_another(&self, file: StateKey, client: ClientId) -> bool {
         let entries = self.delegations.files.get(&file);
         if !entries.is_some_and(|entries| entries.iter().any(|entry| entry.info.client == client)) {
             return false;
@@ -374,12 +379,12 @@ impl FileTable {
     }
 
     /// Begins a mutation without an open. No delegation of the file is granted until [`FileTable::end_change`].
-    pub fn begin_change(&mut self, file: StateKey, by: Option<ClientId>) {
+    pub(crate) fn begin_change(&mut self, file: StateKey, by: Option<ClientId>) {
         self.delegations.changing.entry(file).or_default().push(by);
     }
 
     /// Ends the mutation. It does not count as an out-of-band change for a delegation of `by`.
-    pub fn end_change(&mut self, file: StateKey, by: Option<ClientId>) {
+    pub(crate) fn end_change(&mut self, file: StateKey, by: Option<ClientId>) {
         if let Some(changing) = self.delegations.changing.get_mut(&file) {
             if let Some(index) = changing.iter().position(|entry| *entry == by) {
                 changing.swap_remove(index);
@@ -410,7 +415,7 @@ impl FileTable {
     }
 
     /// Whether the file's current change attribute matches the delegation's baseline.
-    pub fn check_unchanged(&mut self, file: StateKey, stateid: &Stateid, change: u64) -> bool {
+    pub(crate) fn check_unchanged(&mut self, file: StateKey, stateid: &Stateid, change: u64) -> bool {
         self.delegations.find_mut(file, stateid).is_none_or(|entry| *entry.baseline.get_or_insert(change) == change)
     }
 

@@ -17,7 +17,7 @@ const IN_DOUBT_MAX: usize = 1_024;
 impl FileTable {
     /// Records that the outcome of a lock-owner's request to the metadata store is unknown. Does nothing if the file
     /// has no state or already has `IN_DOUBT_MAX` such owners.
-    pub fn mark_in_doubt(&mut self, file: StateKey, owner: &Arc<LockOwner>) {
+    pub(crate) fn mark_in_doubt(&mut self, file: StateKey, owner: &Arc<LockOwner>) {
         let Some(state) = self.files.get_mut(&file) else { return };
         if state.in_doubt.len() < IN_DOUBT_MAX && !state.in_doubt.contains(owner) {
             state.in_doubt.push(owner.clone());
@@ -44,7 +44,7 @@ impl FileTable {
     }
 
     /// LOCK by an owner that has no lock stateid for this open yet.
-    pub fn lock_new(
+    pub(crate) fn lock_new(
         &mut self,
         file: StateKey,
         open: &Stateid,
@@ -100,19 +100,25 @@ impl FileTable {
     }
 
     /// Removes local locks that conflict with one that the metadata store has granted, since they are obsolete.
-    pub fn drop_conflicting(&mut self, file: StateKey, owner: &LockOwner, range: Range, write: bool) {
+    pub(crate) fn drop_conflicting(&mut self, file: StateKey, owner: &LockOwner, range: Range, write: bool) {
         if let Some(state) = self.files.get_mut(&file) {
             state.ranges.drop_conflicting(owner, range, write);
         }
     }
 
     /// Whether a lock-owner holds any part of a range, according to this table.
-    pub fn holds_any_of(&self, file: StateKey, owner: &LockOwner, range: Range) -> bool {
+    pub(crate) fn holds_any_of(&self, file: StateKey, owner: &LockOwner, range: Range) -> bool {
         self.files.get(&file).is_some_and(|state| state.ranges.holds_any_of(owner, range))
     }
 
     /// Checks that an open stateid is valid and allows this kind of lock.
-    pub fn check_lock_open(&self, file: StateKey, client: ClientId, open: &Stateid, write: bool) -> Result<(), Status> {
+    pub(crate) fn check_lock_open(
+        &self,
+        file: StateKey,
+        client: ClientId,
+        open: &Stateid,
+        write: bool,
+    ) -> Result<(), Status> {
         let state = self.files.get(&file).ok_or(Status::BadStateid)?;
         let found = state.opens.find(client, &open.other).ok_or(Status::BadStateid)?;
         check_seqid(open.seqid, found.seqid)?;
@@ -120,7 +126,13 @@ impl FileTable {
     }
 
     /// LOCKT: returns a conflicting lock, if any.
-    pub fn test_lock(&self, file: StateKey, owner: &LockOwner, range: Range, write: bool) -> Option<LockConflict> {
+    pub(crate) fn test_lock(
+        &self,
+        file: StateKey,
+        owner: &LockOwner,
+        range: Range,
+        write: bool,
+    ) -> Option<LockConflict> {
         self.files.get(&file)?.ranges.conflict(owner, range, write)
     }
 

@@ -61,7 +61,7 @@ impl FileTable {
     }
 
     /// Whether the file has a pin, effective or not. Dropping a pin may wait for the disk.
-    pub fn has_pin(&self, file: StateKey) -> bool {
+    pub(crate) fn has_pin(&self, file: StateKey) -> bool {
         self.files.get(&file).is_some_and(|state| state.pin.is_some())
     }
 
@@ -73,7 +73,7 @@ impl FileTable {
 
     /// Stores a pin until the file is neither open nor delegated. Returns the pin that it replaces, or `pin` if it is not
     /// needed.
-    pub fn set_pin(&mut self, file: StateKey, pin: Box<dyn OpenPin>) -> Option<Box<dyn OpenPin>> {
+    pub(crate) fn set_pin(&mut self, file: StateKey, pin: Box<dyn OpenPin>) -> Option<Box<dyn OpenPin>> {
         match self.files.get_mut(&file) {
             Some(state) => state.pin.replace(pin),
             None if self.delegations.is_delegated(file) => self.delegations.pins.insert(file, pin),
