@@ -1,4 +1,4 @@
-//! A Raft member on a disk in memory, for the cluster simulation. This module is not part of the stable interface.
+//! A Raft member on a disk in memory, for the cluster simulation.
 //!
 //! The log and the state machine are the product's. Only RocksDB and the log's writer thread are replaced. The applied
 //! state is stored only in snapshots, so a restarted member replays its log from the last one.

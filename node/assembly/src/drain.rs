@@ -134,7 +134,7 @@ impl Node {
         let progress = transfers.progress().unwrap_or_default();
         let (done_bytes, bytes) = (progress.done_bytes, progress.bytes);
         tracing::warn!(done_bytes, bytes, "cache handoff {outcome}; peers will fetch the rest from the source");
-        if bytes > done_bytes {
+        if transfers.has_store() && bytes > done_bytes {
             *health.unmoved.lock() = Some((format!("the move {outcome}"), bytes - done_bytes));
             tokio::time::sleep(REPORT_TIME).await;
         }

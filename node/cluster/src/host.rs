@@ -1,6 +1,4 @@
 //! The sockets and the disk below a node's membership. The cluster simulation replaces them.
-//!
-//! This module is not part of the stable interface.
 
 use std::{
     net::SocketAddr,

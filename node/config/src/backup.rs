@@ -44,7 +44,7 @@ pub struct BackupFlags {
 }
 
 impl BackupConfig {
-    /// Merges the settings: flags override the file, which overrides the defaults.
+    /// Applies the defaults.
     pub(super) fn resolve(flags: BackupFlags) -> Result<Self, ConfigError> {
         let key_file = flags.recovery_key_file;
         let key = RecoveryKey::find(key_file.as_deref()).map_err(|error| ConfigError(error.to_string()))?;

@@ -612,7 +612,7 @@ mod tests {
     }
 
     #[test]
-    fn read_mostly_is_scratch_under_a_name_that_needs_a_finalised_upgrade() {
+    fn read_mostly_is_scratch_under_another_name() {
         let parse = |policy| format!("/a=nfs://h/x,policy={policy}").parse::<ExportSettings>().unwrap();
         let (new, old) = (parse("read-mostly"), parse("scratch"));
         assert_eq!(new.remote.cached.policy, old.remote.cached.policy);

@@ -2,14 +2,15 @@
 
 use std::path::Path;
 
-use procfs::{ProcessCGroup, process::Process};
+use procfs::{Current as _, Meminfo, ProcessCGroup, process::Process};
 
-/// The lower of the process's cgroup limit and the machine's memory, in bytes.
+/// The lower of the process's cgroup limit and the machine's memory, in bytes; `u64::MAX` if neither is known.
 pub fn own_memory_limit() -> u64 {
-    let machine = rustix::system::sysinfo();
+    // Unlike sysinfo(2), /proc/meminfo has the limit of an LXC container.
+    let machine = Meminfo::current().map_or(u64::MAX, |memory| memory.mem_total);
     let groups = Process::myself().and_then(|process| process.cgroups()).map(|groups| groups.0).unwrap_or_default();
     let limit = cgroup_limit(&groups, Path::new("/sys/fs/cgroup"));
-    limit.unwrap_or(u64::MAX).min(machine.totalram * u64::from(machine.mem_unit))
+    limit.unwrap_or(u64::MAX).min(machine)
 }
 
 fn cgroup_limit(groups: &[ProcessCGroup], root: &Path) -> Option<u64> {

@@ -65,7 +65,7 @@ impl SourceTls {
 }
 
 impl TlsFlags {
-    /// Merges these flags over the file and the defaults. `None` if TLS is off.
+    /// Applies the defaults. `None` if TLS is off.
     pub(super) fn resolve(self, exports: &[ExportSettings]) -> Result<Option<TlsConfig>, ConfigError> {
         let invalid = |what: &str| Err(ConfigError(what.to_owned()));
         let certificate = self.tls_certificate;

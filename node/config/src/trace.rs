@@ -22,7 +22,7 @@ pub struct TraceFlags {
 }
 
 impl TraceFlags {
-    /// Merges these flags over the file and the defaults. `None` if tracing is off.
+    /// Applies the defaults. `None` if tracing is off.
     pub(super) fn resolve(self) -> Result<Option<TraceConfig>, ConfigError> {
         let ratio = self.trace_ratio;
         let Some(to) = self.otlp else {

@@ -50,6 +50,7 @@ impl Exports {
             }
         }
         if let Some((name, record)) = last_changed {
+            self.refresh();
             self.applied(name, Some(record)).await;
         }
         let peers: Vec<_> = self.metadata.read(|state| state.nodes.iter().map(|(node, _)| node).collect());

@@ -1,6 +1,6 @@
 //! Counters and locks for the hit path. Each has several shards on separate cache lines, and a thread writes only its own.
 //!
-//! This crate is not part of the stable interface. See `docs/decisions/0054-the-hit-path.md`.
+//! See `docs/decisions/0054-the-hit-path.md`.
 
 mod adder;
 mod read_mostly;

@@ -242,7 +242,10 @@ impl Transfers {
                     }
                     let place = place_of(chunk.file, chunk.index);
                     let Some(to) = layout.next_owner(place, |it| outbox.failed.contains(&it)) else {
-                        if !std::mem::take(&mut outbox.failed).into_iter().any(|node| layout.is_serving(node)) {
+                        let may_recover =
+                            std::mem::take(&mut outbox.failed).into_iter().any(|node| layout.is_serving(node));
+                        // The little that RAM holds is not worth a late stop.
+                        if !may_recover || !self.has_store() {
                             return false;
                         }
                         // The fault is probably in this node's own network.
@@ -297,6 +300,9 @@ impl Transfers {
             loop {
                 let began = Instant::now();
                 let outcome = rpc::call(&**self.coherence.control(), to, &offer).await;
+                if let Ok(Some(Acceptance { taken_bytes: 0, .. })) = outcome {
+                    self.repeat_ram_offer(to, &offer.0).await;
+                }
                 let is_final = matches!(outcome, Ok(Some(_)));
                 // A node that lets the offer time out would hold up the others again.
                 match pauses.next().filter(|_| !is_final && began.elapsed() < Offer::TIMEOUT) {

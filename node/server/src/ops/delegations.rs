@@ -21,10 +21,10 @@ use crate::{
 };
 
 impl Server {
-    /// The delegations that an export's clients may get. A cluster grants none without the delegation registry, or if a
-    /// failover would make clients reclaim their state.
+    /// The delegations that an export's clients may get. A cluster grants none if a failover would make clients reclaim
+    /// their state.
     pub(crate) fn delegation_mode(&self, export: &Export) -> Delegations {
-        let survives_failover = !self.is_clustered() || self.delegation_registry().is_some() && self.adopts_clients();
+        let survives_failover = !self.is_clustered() || self.adopts_clients();
         // The holder of a delegation locks without a call.
         let ceiling = if survives_failover && export.lockable().is_ok() { Delegations::Read } else { Delegations::Off };
         self.delegations().min(export.options.delegations).min(ceiling)

@@ -113,14 +113,8 @@ async fn maintain_link(engine: Arc<Engine>, index: usize) {
     let (last_error, is_redundant) = (Mutex::new(String::new()), AtomicBool::new(false));
     let dial = || async {
         let dialled = engine.closed.run_until_cancelled(dial_nfs(&engine)).await?;
-        let link = dialled.inspect(|link| engine.install(index, link)).inspect_err(|error| {
-let error = error.to_string();
-engine.state.set_error(&error);
-// MOUNT may still succeed, and then no other message would explain why the source is unusable.
-if index == 0 && engine.options.encrypts.is_some() && std::mem::replace(&mut *last_error.lock(), error.clone()) != error {
-tracing::warn!(source = %engine.options.host, error, "cannot connect to the source with TLS; retrying");
-} else { tracing::debug!(error, index, "cannot connect to the source"); }
-}).ok();
+        let report = |error: &_| report_dial_failure(&engine, index, ToString::to_string(error), &last_error);
+        let link = dialled.inspect(|link| engine.install(index, link)).inspect_err(report).ok();
         let is_elsewhere =
             link.as_ref().zip(engine.links().first()).is_some_and(|(link, first)| first.peer.ip() != link.peer.ip());
         is_redundant.store(is_elsewhere, Ordering::Relaxed);
@@ -133,6 +127,17 @@ tracing::warn!(source = %engine.options.host, error, "cannot connect to the sour
     };
     supervision::maintain_link((&engine.scheduler.pool, index), (&engine.state, &engine.closed), dial, on_failure)
         .await;
+}
+
+fn report_dial_failure(engine: &Engine, index: usize, error: String, last_error: &Mutex<String>) {
+    engine.state.set_error(&error);
+    let is_new = std::mem::replace(&mut *last_error.lock(), error.clone()) != error;
+    // MOUNT may still succeed, and then no other message would explain why the source is unusable.
+    if index == 0 && engine.options.encrypts.is_some() && is_new {
+        tracing::warn!(source = %engine.options.host, error, "cannot connect to the source with TLS; retrying");
+    } else {
+        tracing::debug!(error, index, "cannot connect to the source");
+    }
 }
 
 /// Connects to the address that the other connections use, or resolves the name if there is none.

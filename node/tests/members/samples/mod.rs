@@ -45,7 +45,7 @@ struct Manifest {
     /// In the order of [`EXPORTS`] and [`FILES`].
     handles: Vec<Vec<u8>>,
     exports: Vec<(String, Vec<String>)>,
-    /// The node that alone has the last log entry, which adds the export `/late`.
+    /// The node that alone has the last log entry, which locks bytes 20 to 29.
     leader: usize,
 }
 
@@ -160,7 +160,8 @@ impl Sample {
         self.start_all(&mut farm, &manifest);
         check_exports(&farm, &manifest);
         let session = self.check_lock(&farm, &handles[1]).await;
-        let may_hold_zeros = ["101499f", "71c7b94"].contains(&self.release);
+        // Later builds of 0.1.0 have `RESEEDED_SIZES` too.
+        let may_hold_zeros = self.release == "101499f";
         // The source has other bytes under the same attributes, so any READ of it would show.
         for (handle, (name, size)) in handles.iter().zip(FILES.iter().cycle()) {
             let expected = if may_hold_zeros && *name == "small" { FETCHED } else { STORED };
@@ -176,8 +177,7 @@ impl Sample {
         order.iter().take(2).for_each(|node| self.start(farm, *node));
         if let Some(last) = order.get(2) {
             // Of two nodes, only the one with the longer log can be elected.
-            let is_late = |(name, _): &(String, _)| name == "/late";
-            farm.wait("the last entry", || exports(farm, order[1]).is_some_and(|all| all.iter().any(is_late)));
+            farm.wait("an election", || farm.http_get(farm.admin(order[1]), "/healthz").is_some());
             self.start(farm, *last);
         }
         self.wait_until_serving(farm);
@@ -189,6 +189,8 @@ impl Sample {
         let test = || [ops::putfh(file), ops::lockt("p", LockType::Write, 0, 10)];
         let expected = if self.nodes == 1 { Status::Grace } else { Status::Denied };
         assert_eq!(status(&other, test()).await, expected);
+        let unapplied = [ops::putfh(file), ops::lockt("p", LockType::Write, 20, 10)];
+        assert_eq!(status(&other, unapplied).await, expected, "the last log entry");
         let holder = farm.reclaiming_client(0, HOLDER).await;
         let opened = stateid(&done(&holder, [ops::putfh(file), ops::reclaim("o", ops::BOTH, 0)]).await);
         done(&holder, [ops::putfh(file), ops::lock_or_reclaim(opened, "p", LockType::Write, 0, 10, true)]).await;
@@ -226,9 +228,15 @@ fn check_exports(farm: &Farm, manifest: &Manifest) {
     let today = |options: &[String]| -> Vec<_> {
         options.iter().map(|option| option.replace("delegations=on", "delegations=read")).collect()
     };
+    // A discovery rule has the name of an export that it finds, whose options follow from the rule's.
+    let is_given = |(_, options): &&(String, Vec<String>)| !options.contains(&"(discovered)".into());
     let listed = exports(farm, 0).unwrap();
-    for (name, options) in &manifest.exports {
-        let found = listed.iter().find(|export| export.0 == *name).unwrap_or_else(|| panic!("{name} in {listed:?}"));
+    for (name, options) in manifest.exports.iter().filter(is_given) {
+        let found = listed
+            .iter()
+            .filter(is_given)
+            .find(|export| export.0 == *name)
+            .unwrap_or_else(|| panic!("{name} in {listed:?}"));
         let is_kept = |option: &String| option.starts_with("source_quotas=") || today(&found.1).contains(option);
         assert!(today(options).iter().all(is_kept), "{options:?} became {found:?}");
     }

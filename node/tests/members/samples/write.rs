@@ -1,10 +1,11 @@
 //! Has a release write its sample. `FOREBAY_RELEASES` is the directory in which `chaos/previous-release` has built them.
 
-use std::{path::Path, process::Stdio, time::Duration};
+use std::{path::Path, process::Command, time::Duration};
 
-use forebay_fixtures::{ops, process::bind_to_thread};
-use forebay_proto::nfs4::LockType;
-use tokio::time::sleep;
+use forebay_client::Session;
+use forebay_fixtures::{ops, run};
+use forebay_proto::nfs4::{LockType, Op};
+use tokio::time::{sleep, timeout};
 
 use super::{EXPORTS, FILES, HOLDER, Manifest, STORED, Sample, Source, command, exports, source_address, succeed, tar};
 use crate::{
@@ -51,7 +52,8 @@ impl Sample {
         if self.nodes > 1 {
             add_exports(&farm);
         }
-        let (session, mut handles) = (farm.client(0, HOLDER).await, Vec::new());
+        let leader = if self.nodes > 1 { farm.leader() } else { 0 };
+        let (session, mut handles) = (farm.client(leader, HOLDER).await, Vec::new());
         for path in EXPORTS.iter().flat_map(|(export, _)| FILES.map(|(name, _)| format!("/{export}/{name}"))) {
             handles.push(handle(&session, &path).await);
         }
@@ -64,13 +66,21 @@ impl Sample {
         let manifest = Manifest {
             handles: handles.iter().map(|handle| handle.as_bytes().to_vec()).collect(),
             exports: exports(&farm, 0).unwrap(),
-            leader: if self.nodes > 1 { leave_entry_unapplied(&farm).await } else { 0 },
+            leader,
         };
+        if self.nodes > 1 {
+            let lock = [ops::putfh(&handles[1]), ops::lock(opened, "q", LockType::Write, 20, 10)];
+            leave_entry_unapplied(&farm, leader, &session, lock).await;
+        }
         (0..self.nodes).for_each(|node| farm.kill(node));
         std::fs::write(farm.home.path().join("manifest.json"), serde_json::to_vec(&manifest).unwrap()).unwrap();
+        for node in 0..self.nodes {
+            let store = farm.home.path().join(format!("store-{node}/forebay.cache"));
+            assert!(Command::new("fallocate").arg("--dig-holes").arg(store).status().unwrap().success());
+        }
         let stored: Vec<_> =
             (0..self.nodes).flat_map(|node| [format!("data-{node}"), format!("store-{node}")]).collect();
-        let mut arguments = vec!["-cSz", "--hole-detection=raw", "--exclude=LOG*", "manifest.json", "backup"];
+        let mut arguments = vec!["-cSz", "--exclude=LOG*", "manifest.json", "backup"];
         arguments.extend(stored.iter().map(String::as_str));
         tar(&arguments, &self.archive(), farm.home.path());
     }
@@ -94,15 +104,10 @@ fn add_exports(farm: &Farm) {
     }
 }
 
-/// Has the leader append an entry that no follower gets, and returns the leader.
-async fn leave_entry_unapplied(farm: &Farm) -> usize {
-    let (leader, late) = (farm.leader(), format!("/late=nfs://{}/data/other", source_address(farm)));
+/// Has the leader append a second lock to its log, which no follower gets.
+async fn leave_entry_unapplied(farm: &Farm, leader: usize, session: &Session, lock: [Op; 2]) {
+    assert_eq!(farm.leader(), leader);
     farm.running().into_iter().filter(|node| *node != leader).for_each(|node| farm.freeze(node));
-    let mut add = command(farm, leader, &["export", "add", &late]);
-    let mut add = bind_to_thread(add.stderr(Stdio::null())).spawn().unwrap();
-    sleep(APPEND_TIME).await;
-    assert!(exports(farm, leader).unwrap().iter().all(|(name, _)| name != "/late"));
-    add.kill().unwrap();
-    add.wait().unwrap();
-    leader
+    let replies = timeout(APPEND_TIME, run(session, lock)).await;
+    assert!(replies.is_err(), "{replies:?}");
 }

@@ -1,17 +1,19 @@
-//! A node of release 0.3.0 offers the chunks in its RAM on a topic of their own.
+//! A node of release 0.3.0 offers and takes the chunks in its RAM on a topic of their own.
 
 use std::time::Duration;
 
 use async_trait::async_trait;
 use forebay_cluster::{
     control::Topic,
-    rpc::{Empty, Postcard, Rpc, Service},
+    rpc::{self, Empty, Postcard, Rpc, Service},
 };
 use forebay_meta::state::NodeId;
 use forebay_store::{ChunkKey, ResidentChunk};
 use serde::{Deserialize, Serialize};
 
-use super::{Offer, Offered, Transfers};
+use super::{IN_RAM, Offer, Offered, Transfers};
+
+const RAM_OFFER_CHUNKS: usize = 64;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct RamOffer {
@@ -27,6 +29,20 @@ impl Rpc for RamOffer {
     type Response = ();
     type RequestEncoding = Postcard;
     type ResponseEncoding = Empty;
+}
+
+impl Transfers {
+    /// For a receiver that has taken nothing of an offer, as one of 0.3.0 does with chunks from RAM.
+    pub(super) async fn repeat_ram_offer(&self, to: NodeId, offered: &[Offered]) {
+        let in_ram = offered.iter().filter(|it| it.claim == IN_RAM);
+        let chunks: Vec<_> = in_ram.map(|it| (it.file, it.version, it.index, it.length, it.expires)).collect();
+        for chunks in chunks.chunks(RAM_OFFER_CHUNKS) {
+            let offer = RamOffer { epoch: self.coherence.epoch(), chunks: chunks.to_vec() };
+            if rpc::call(&**self.coherence.control(), to, &offer).await.is_err() {
+                return;
+            }
+        }
+    }
 }
 
 #[async_trait]

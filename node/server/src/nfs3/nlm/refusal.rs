@@ -1,5 +1,5 @@
-//! Refuses the NLM calls that are not served: those of earlier versions, DOS shares, and all locks until the cluster's
-//! upgrade is finalised. Without a reply, a client would wait forever.
+//! Refuses the NLM calls that are not served: those of earlier versions, and DOS shares. Without a reply, a client
+//! would wait forever.
 use forebay_proto::{
     limits::OPAQUE_LIMIT,
     rpc::{AcceptStatus, Call, ReplyHeader},
