@@ -20,6 +20,7 @@ mod data;
 mod dentries;
 mod dir_page;
 mod directory;
+mod earlier_releases;
 mod file;
 mod freshness;
 mod inheritance;

@@ -144,11 +144,6 @@ impl Policy {
     }
 }
 
-/// The sizes of the files that release 0.1.0 read in batches within one COMPOUND. The Linux server fills only the first
-/// READ of such a batch, so data on NVMe under the old version IDs may be zeros. These sizes are hashed with another
-/// seed, which makes that data unreachable.
-const RESEEDED_SIZES: std::ops::RangeInclusive<u64> = 1..=256 << 10;
-
 /// Hashes the attributes that identify a version. The result is the version ID if the version is stable.
 pub fn version_of(attributes: &FileAttributes) -> u64 {
     let mut bytes = [0_u8; 8 * 4];
@@ -162,8 +157,7 @@ pub fn version_of(attributes: &FileAttributes) -> u64 {
     for (slot, part) in bytes.chunks_exact_mut(8).zip(parts) {
         slot.copy_from_slice(&part.to_be_bytes());
     }
-    let is_reseeded = attributes.kind == FileKind::Regular && RESEEDED_SIZES.contains(&attributes.size);
-    xxhash_rust::xxh3::xxh3_64_with_seed(&bytes, is_reseeded.into())
+    xxhash_rust::xxh3::xxh3_64_with_seed(&bytes, crate::earlier_releases::version_seed(attributes))
 }
 
 /// Whether a further mutation is certain to change the attributes. File servers take timestamps from clocks that tick

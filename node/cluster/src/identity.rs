@@ -371,7 +371,7 @@ impl PeerIdentity {
         self
     }
 
-    /// Encrypts in user space even where kernel TLS is available, as earlier releases do.
+    /// Encrypts in user space even where kernel TLS is available.
     #[must_use]
     pub fn without_kernel_tls(mut self) -> Self {
         if let Protection::Mutual { client, server, .. } = &mut self.protection {

@@ -9,6 +9,7 @@ pub mod fencing;
 mod grace;
 mod groups;
 pub mod inspection;
+pub(crate) mod lock_notify;
 pub(crate) mod locks;
 mod services;
 
@@ -241,7 +242,7 @@ impl Server {
             confirms_opens: AtomicBool::new(false),
             stale_opens: StaleOpens::default(),
             memory: Memory::new(options.memory_bytes),
-            lock_waiters: crate::ops::lock_notify::start(server.clone()),
+            lock_waiters: lock_notify::start(server.clone()),
             nlm: Default::default(),
             cluster: cluster(server),
             security,

@@ -11,16 +11,14 @@ use forebay_fixtures::{apply, in_virtual_time, virtual_time::pace};
 use forebay_proto::{
     cluster::{
         RingEpoch,
-        frame::{Data, Fetch, Greeting, Hello, PayloadLength, PeerOp, ReplyBody, Request, Want, frame},
+        frame::{Data, Fetch, PayloadLength, PeerOp, ReplyBody, Request, Want},
     },
     xdr::Opaque,
 };
 use futures_util::future::BoxFuture;
 use tokio::{net::TcpListener, sync::Notify};
 
-use crate::common::{
-    CLIENT, EPOCH, Node, Raw, SERVER, TIMEOUT, connect, content, data, hello, one_connection, open, whole,
-};
+use crate::common::{CLIENT, EPOCH, Node, Raw, SERVER, TIMEOUT, connect, content, data, one_connection, open, whole};
 
 const FILL_TIMEOUT: Duration = Duration::from_millis(400);
 
@@ -72,24 +70,6 @@ async fn coming_reply_extends_deadline_and_silence_times_out() {
         assert!(began.elapsed() < TIMEOUT / 2);
     };
     let _connection = tokio::join!(requests, owner).1;
-    client.peer.close().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn want_falls_back_to_fetch_for_version_1_peer() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let client = connect(open(CLIENT), listener.local_addr().unwrap(), one_connection());
-    let old = async {
-        let mut raw = Raw::new(listener.accept().await.unwrap().0);
-        assert!(matches!(raw.head().await, Some(Greeting::Hello(_))));
-        raw.send(&frame(&Greeting::Hello(Hello { newest: 1, ..hello(SERVER, CLIENT) }))).await;
-        let (id, op) = next(&mut raw).await;
-        assert_eq!(op, PeerOp::Fetch(whole(0)));
-        raw.reply(id, ReplyBody::Miss).await;
-        raw
-    };
-    let (result, _connection) = tokio::join!(client.peer.want(EPOCH, whole(0), Some(how()), (TIMEOUT, TIMEOUT)), old);
-    assert_eq!(result, Ok(Fetched::Miss));
     client.peer.close().await;
 }
 

@@ -228,7 +228,7 @@ mod tests {
     #[test]
     fn throughput_is_what_the_busiest_interface_sends() {
         let table = "Inter-|   Receive |  Transmit\n face |bytes packets\n    lo: 900 1 0 0 0 0 0 0 900 1 0 0 0 0 0 0\n  \
-            ens5:800 1 0 0 0 0 0 0 353 1 0 0 0 0 0 0\n  ens6: 5 1 0 0 0 0 0 0 7 1 0 0 0 0 0 0\n";
+            ens5: 800 1 0 0 0 0 0 0 353 1 0 0 0 0 0 0\n  ens6: 5 1 0 0 0 0 0 0 7 1 0 0 0 0 0 0\n";
         let table: procfs::net::InterfaceDeviceStatus = procfs::FromRead::from_read(table.as_bytes()).unwrap();
         assert_eq!((sent_by_interface(&table.0), sent_by_interface(&HashMap::new())), (353, 0));
     }

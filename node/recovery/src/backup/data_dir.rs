@@ -51,14 +51,6 @@ pub(crate) struct Grounds {
     pub(crate) refused_by: Option<String>,
 }
 
-impl Grounds {
-    /// For a claim that an earlier release has prepared.
-    pub(crate) fn unknown() -> Self {
-        let (facts, options, names_place, refused_by) = Default::default();
-        Self { basis: Basis::Operator, facts, options, names_place, refused_by }
-    }
-}
-
 /// Where a claim is to be made.
 #[derive(Clone, Debug)]
 pub(crate) struct Target {

@@ -5,6 +5,7 @@
 
 pub(crate) mod data_dir;
 pub(crate) mod destination;
+mod earlier_releases;
 pub(crate) mod facts;
 pub(crate) mod folder;
 pub mod format;

@@ -7,11 +7,11 @@ use forebay_proto::nfs4::{
     ops::lock::{LockArgs, LockDenied, LockReply, Locker},
 };
 
-use super::{Context, EXPIRY_TRIES, break_delegation, lock_notify, lock_revalidation, regular};
+use super::{Context, EXPIRY_TRIES, break_delegation, lock_revalidation, regular};
 use crate::{
     calls::lock_waits::LockRequest,
     cluster_state::locks::Refusal,
-    server::locks::Release,
+    server::{lock_notify, locks::Release},
     state::{
         StateKey,
         files::{Conflict, Denied, Requested},

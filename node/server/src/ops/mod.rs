@@ -25,7 +25,6 @@ pub mod io_advise;
 pub mod layouts;
 pub mod link;
 pub mod lock;
-pub(crate) mod lock_notify;
 pub(crate) mod lock_revalidation;
 pub mod lockt;
 pub mod locku;

@@ -399,12 +399,10 @@ mod tests {
     fn node_that_has_served_again_for_long_is_not_fenced_for_one_lost_request() {
         let reply = |is_settled| Ok(Reply { is_settled, horizon: 0 });
         let lost = Err(CallError::Unknown("timeout".into()));
-        let released = Err(CallError::NotSent("nobody answers on this topic yet".into()));
+        let starting = Err(CallError::NotSent("nobody answers on this topic yet".into()));
         let (now, long) = (Duration::ZERO, Duration::from_secs(3_600));
         assert_eq!(Verdict::of(&reply(true), now, now), Verdict::Settled);
-        assert_eq!(Verdict::of(&released, long, now), Verdict::Settled);
-        assert_eq!(Verdict::of(&released, now, now), Verdict::Fence);
-        for unconfirmed in [reply(false), lost] {
+        for unconfirmed in [reply(false), lost, starting] {
             assert_eq!(Verdict::of(&unconfirmed, now, now), Verdict::Fence);
             assert_eq!(Verdict::of(&unconfirmed, long, now), Verdict::Retry);
             assert_eq!(Verdict::of(&unconfirmed, long, CONFIRMATION_WAIT), Verdict::Fence);

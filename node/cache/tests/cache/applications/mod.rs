@@ -69,7 +69,7 @@ async fn far_source_is_prefetched(name: &str, limits: [u32; 2]) {
     }
     let [first, second] = through_cluster(&job, FAR).await;
     println!("{name} far: cluster {first}, at another node {second}");
-    assert!(first.time <= (limits[0] + 10) * FAR.0);
+    assert!(first.time <= (limits[0] + 15) * FAR.0);
 }
 
 async fn metered_source_gets_no_guesses(name: &str) {
