@@ -30,9 +30,7 @@ fn run(pages: &[&str]) -> Result<()> {
         guest = guest.file(page, &fs::read_to_string(Path::new(DIRECTORY).join(page))?);
     }
     let net = Net::create()?;
-    // Idle nodes make some 2,000 system calls a second. If each of them wakes another processor of the host, they leave
-    // the guest no time for the commands.
-    let outcome = guest.processor(0).memory_mb(2048).limit(Duration::from_secs(540)).run(&net)?;
+    let outcome = guest.memory_mb(2048).limit(Duration::from_secs(540)).run(&net)?;
     println!("{}", outcome.output);
     ensure!(outcome.status == 0 && outcome.output.contains("\nDONE"), "the guest exited with {}", outcome.status);
     Ok(())

@@ -105,11 +105,8 @@ pub fn run(work: &Work, binary: Option<&Path>, logs: Option<&Path>) -> Result<Re
     let dir = tempfile::Builder::new().prefix("forebay-differential-").tempdir()?;
     let script = write_script(work, dir.path())?;
     let net = Net::create()?;
-    // Runs at the same time are likely to get different processors.
-    let processor = std::process::id() as usize;
     // The filer must outlast a client on an emulated machine.
-    let mut filer =
-        guest(FILER).file_server().processor(processor).memory_mb(1536).limit(RUN_TIMEOUT * 5).boot(&net)?;
+    let mut filer = guest(FILER).file_server().memory_mb(1536).limit(RUN_TIMEOUT * 5).boot(&net)?;
     let (filer_address, node_addresses) = (filer.address().to_string(), nodes::addresses());
     let arguments = ["plan", "sequences", &filer_address].into_iter().chain(node_addresses.iter().map(String::as_str));
     let plan = python(dir.path(), &arguments.collect::<Vec<_>>())?;
@@ -123,7 +120,7 @@ pub fn run(work: &Work, binary: Option<&Path>, logs: Option<&Path>) -> Result<Re
         "6.12" => client = client.kernel(Kernel::V6_12),
         other => bail!("the script asks for the kernel {other}: expected 6.1 or 6.12"),
     }
-    let mut client = client.processor(processor + 1).limit(RUN_TIMEOUT).boot(&net)?;
+    let mut client = client.limit(RUN_TIMEOUT).boot(&net)?;
     client.wait_for("MARK prepared")?;
 
     let mut nodes = Nodes::new(&net, &binary, dir.path());

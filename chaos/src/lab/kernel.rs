@@ -43,8 +43,6 @@ pub(super) struct Boot<'a> {
     pub memory_mb: u32,
     /// Applies the workaround for extended register state (`user_mode.c`) even on a CPU without AMX.
     pub xstate_workaround: bool,
-    /// See `KernelClient::processor`.
-    pub processor: Option<usize>,
 }
 
 impl Kernel {
@@ -96,10 +94,11 @@ impl Kernel {
 
 fn user_mode(netns: &str, boot: &Boot) -> Result<Command> {
     require(&[("linux.uml", "user-mode-linux"), ("gcc", "gcc")])?;
-    let mut command = in_namespace(netns, Path::new(if boot.processor.is_some() { "taskset" } else { "linux.uml" }));
-    if let Some(index) = boot.processor {
-        command.args(["--cpu-list", &available_processor(index)?.to_string(), "linux.uml"]);
-    }
+    // The kernel and its programs are host processes that run alternately. Waking another processor at each system call
+    // makes a guest several times slower. Tests that run together have different slots.
+    let slot = std::env::var("NEXTEST_TEST_GLOBAL_SLOT").ok().and_then(|slot| slot.parse().ok()).unwrap_or(0);
+    let mut command = in_namespace(netns, Path::new("taskset"));
+    command.args(["--cpu-list", &available_processor(slot + usize::from(boot.host))?.to_string(), "linux.uml"]);
     command.env("LD_PRELOAD", build_workarounds(boot)?);
     command.args([
         "root=/dev/root",

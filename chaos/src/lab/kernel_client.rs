@@ -41,7 +41,6 @@ pub struct KernelClient {
     kernel: Option<Kernel>,
     is_server: bool,
     xstate_workaround: bool,
-    processor: Option<usize>,
 }
 
 impl KernelClient {
@@ -57,7 +56,6 @@ impl KernelClient {
             kernel: None,
             is_server: false,
             xstate_workaround: false,
-            processor: None,
         }
     }
 
@@ -77,13 +75,6 @@ impl KernelClient {
     /// Forces the workaround for CPUs with AMX.
     pub fn xstate_workaround(mut self) -> KernelClient {
         self.xstate_workaround = true;
-        self
-    }
-
-    /// Confines a User-Mode Linux guest to one of the available processors, which `index` selects in turn. The guest's
-    /// kernel and its programs are host processes that run alternately, and they do so faster on one processor.
-    pub fn processor(mut self, index: usize) -> KernelClient {
-        self.processor = Some(index);
         self
     }
 
@@ -153,7 +144,7 @@ impl KernelClient {
         let tap = format!("tap{}", next_id());
         net.add_tap(&tap, BRIDGE)?;
         let (host, memory_mb, xstate_workaround) = (address.octets()[3], self.memory_mb, self.xstate_workaround);
-        let boot = Boot { dir: dir.path(), tap: &tap, host, memory_mb, xstate_workaround, processor: self.processor };
+        let boot = Boot { dir: dir.path(), tap: &tap, host, memory_mb, xstate_workaround };
         let child = kernel.command(net.name(), &boot).and_then(|mut command| {
             let variables = [
                 format!("LAB_ADDRESS={address}"),

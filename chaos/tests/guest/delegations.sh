@@ -1,6 +1,7 @@
 # A client that reopens the same thousand files, whose combined digest is DIGEST. Without noatime, a program that
 # requests atime, as cat does, would fetch it from the server after each first read.
-mount_nfs 4.2 /data /mnt/data noatime
+# Directories have no delegations, so their timeout must outlast the passes, however slow those are.
+mount_nfs 4.2 /data /mnt/data noatime,acdirmin=3600,acdirmax=3600
 cd /mnt/data || exit 98
 # Generate the names, because listing the directory would cost an RPC.
 files=$(seq -f 'set/%g' 0 999)
