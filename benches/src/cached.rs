@@ -252,7 +252,9 @@ impl Bench {
     /// Source calls for a tree of small files, cold and warm.
     fn tree(&self) -> Result<()> {
         let files = f64::from(self.sizes.files);
-        for (policy, options) in [("close-to-open", ""), ("scratch", ",policy=scratch")] {
+        for (policy, options) in
+            [("close-to-open", ""), ("one-second", ",policy=one-second"), ("scratch", ",policy=scratch")]
+        {
             let cache = Server::cache(&CacheSetup { options, ..self.setup("1GiB") })?;
             let plan = self.plan(&cache, "names", Kind::OpenReadClose);
             for pass in ["cold", "warm", "warm again"] {

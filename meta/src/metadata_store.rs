@@ -96,7 +96,7 @@ impl MetadataStore {
     pub async fn propose(&self, command: Command) -> Result<Reply, MetadataError> {
         // A node of an earlier release stops at a command that it cannot decode.
         if let Some(feature) = command.feature().filter(|feature| !self.read(|state| state.supports(*feature))) {
-            return Err(ProposeError::Refused(format!("{feature:?} is disabled until the upgrade is finalised")).into());
+            return Err(ProposeError::Refused(feature.refusal()).into());
         }
         match &self.0 {
             #[cfg(feature = "replicated")]

@@ -114,12 +114,10 @@ impl<'net> Day<'net> {
         let (nodes, kind) = (self.choose(LARGE_FLEET), *self.harness.random.pick(&grey::OF_NETWORK));
         self.event("grey failure", &nodes[..1], |day| {
             day.harness.annotate_fault(day.events.len() - 1, &format!("{kind:?}"));
-            day.farm.allow_stale_until(u64::MAX);
             grey::begin(&day.harness.cluster, kind, nodes[0], &nodes[1..])?;
             day.wait(grey::DURATION)?;
             grey::heal(&day.harness.cluster)?;
             day.harness.cluster.wait_until_converged()?;
-            day.farm.allow_stale_until(day.harness.recorder.now_us());
             Ok(())
         })
     }

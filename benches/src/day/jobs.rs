@@ -41,10 +41,9 @@ const SAMPLES_PER_BATCH: usize = 2;
 const SURVEYED_FILES: usize = 12;
 const HEADER_BYTES: u64 = 16 << 10;
 const RECORD_BYTES_MAX: u64 = 48 << 10;
-/// How old a change may be that an open does not see, as docs/consistency.md states for close-to-open.
-const CLOSE_TO_OPEN_US: u64 = 1_000_000;
-/// The same at a node that cannot reach the source: `acregmax` and `serve_stale`.
-const STALE_US: u64 = 120_000_000;
+
+/// More than the age of a link that a client may still follow.
+const LINK_AGE_US: u64 = 120_000_000;
 
 /// The job has failed, and the reason is in the record.
 struct Failed;
@@ -66,7 +65,6 @@ struct Shared {
     epoch: Vec<usize>,
     frames: VecDeque<File>,
     reads: Vec<BlockRead>,
-    stale_until_us: u64,
     /// The release that each client is importing.
     importing: HashMap<u16, usize>,
 }
@@ -80,14 +78,9 @@ impl Farm {
         self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Lets opens that begin before this time see what a node may serve without its source.
-    pub(super) fn allow_stale_until(&self, until_us: u64) {
-        self.shared().stale_until_us = until_us;
-    }
-
     /// The oldest release that a client is using, or may still see as the current one.
     pub(super) fn oldest_release(&self, now_us: u64) -> usize {
-        let visible = *self.files.current.versions(now_us.saturating_sub(STALE_US)).start();
+        let visible = *self.files.current.versions(now_us.saturating_sub(LINK_AGE_US)).start();
         self.shared().importing.values().copied().fold(visible, usize::min)
     }
 
@@ -247,8 +240,7 @@ impl Job<'_> {
     async fn read(&self, file: &File, ranges: Vec<Range<u64>>) -> Result<usize, Failed> {
         let began_us = self.client.recorder.now_us();
         let open = self.open(&file.path, open::ACCESS_READ).await?;
-        let lag_us = if began_us < self.farm.shared().stale_until_us { STALE_US } else { CLOSE_TO_OPEN_US };
-        let (mut versions, mut reads) = (file.versions(began_us.saturating_sub(lag_us)), BTreeSet::new());
+        let (mut versions, mut reads) = (file.versions(began_us), BTreeSet::new());
         for range in ranges {
             let data = self.read_range(&open, range.clone()).await?;
             let found = versions.clone().find(|version| data == part(&self.farm.files.content(file, *version), &range));

@@ -52,7 +52,7 @@ pub struct Options {
     #[arg(
         long,
         value_delimiter = ',',
-        default_value = "direct,knfsd,node,node-lookupcache,node-read-mostly,cluster,cluster-lookupcache,cluster-read-mostly"
+        default_value = "direct,knfsd,node,node-one-second,node-read-mostly,cluster,cluster-one-second,cluster-read-mostly"
     )]
     through: Vec<Route>,
     /// Round-trip times of the link in milliseconds. Each route is also measured at 0.

@@ -48,10 +48,10 @@ pub(super) enum Route {
     Direct,
     Knfsd,
     Node,
-    NodeLookupcache,
+    NodeOneSecond,
     NodeReadMostly,
     Cluster,
-    ClusterLookupcache,
+    ClusterOneSecond,
     ClusterReadMostly,
 }
 
@@ -61,8 +61,8 @@ impl Route {
             Self::Direct => ("no cache", Hue::Limit),
             Self::Knfsd => ("knfsd", Hue::Other),
             Self::Node => ("1 node", Hue::ForebayToo),
-            Self::NodeLookupcache => ("1 node, lookupcache=all", Hue::ForebayToo),
-            Self::ClusterLookupcache => ("3 nodes, lookupcache=all", Hue::ForebayToo),
+            Self::NodeOneSecond => ("1 node, one-second", Hue::ForebayToo),
+            Self::ClusterOneSecond => ("3 nodes, one-second", Hue::ForebayToo),
             Self::NodeReadMostly => ("1 node, read-mostly", Hue::Forebay),
             Self::Cluster => ("3 nodes", Hue::ForebayToo),
             Self::ClusterReadMostly => ("3 nodes, read-mostly", Hue::Forebay),
@@ -74,7 +74,7 @@ impl Route {
     }
 
     pub(super) fn is_cluster(self) -> bool {
-        matches!(self, Self::Cluster | Self::ClusterLookupcache | Self::ClusterReadMostly)
+        matches!(self, Self::Cluster | Self::ClusterOneSecond | Self::ClusterReadMostly)
     }
 
     pub(super) fn is_read_mostly(self) -> bool {
@@ -84,7 +84,7 @@ impl Route {
     /// The export options of a Forebay route, each after a comma.
     pub(super) fn export_options(self) -> &'static str {
         match self {
-            Self::NodeLookupcache | Self::ClusterLookupcache => ",lookupcache=all",
+            Self::NodeOneSecond | Self::ClusterOneSecond => ",policy=one-second",
             Self::NodeReadMostly | Self::ClusterReadMostly => ",policy=read-mostly,ro",
             Self::Direct | Self::Knfsd | Self::Node | Self::Cluster => "",
         }

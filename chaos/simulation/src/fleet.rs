@@ -50,7 +50,6 @@ pub(crate) struct Fleet {
     pub(crate) kind: Kind,
     /// The operator has recovered the cluster during the current fault.
     pub(crate) is_operator_acting: AtomicBool,
-    history: Arc<History>,
 }
 
 impl std::ops::Deref for Fleet {
@@ -63,7 +62,7 @@ impl std::ops::Deref for Fleet {
 
 impl Fleet {
     /// In most fleets, the machines beyond the number of voters are Spot instances, which vote only if they must.
-    pub(crate) fn new(home: &Path, files: Files, history: Arc<History>, kind: Option<Kind>, mut random: Rng) -> Self {
+    pub(crate) fn new(home: &Path, files: Files, history: &History, kind: Option<Kind>, mut random: Rng) -> Self {
         let trace = history.trace.clone();
         let on_demand = if random.u8(..4) == 0 { MACHINES } else { VOTERS };
         let kind =
@@ -87,7 +86,6 @@ impl Fleet {
             key,
             kind,
             is_operator_acting: false.into(),
-            history,
         }
     }
 
@@ -140,7 +138,6 @@ impl Fleet {
     }
 
     pub(crate) fn cut_source(&self, machine: usize, is_cut: bool) {
-        self.history.set_source_cut(is_cut);
         self.machines[machine].process.lock().iter().for_each(|process| process.platform.cut_source(is_cut));
     }
 

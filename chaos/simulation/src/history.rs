@@ -8,9 +8,6 @@ use parking_lot::Mutex;
 
 use crate::trace::Trace;
 
-/// Opens within this time share one revalidation.
-const OPEN_VALIDITY: Duration = Duration::from_secs(1);
-
 #[derive(Clone, Debug)]
 pub(crate) struct Violation {
     rule: &'static str,
@@ -58,8 +55,6 @@ struct Log {
     created: Vec<u64>,
     /// From the grant of the byte-range lock until the holder began to release it.
     holds: Vec<Range<At>>,
-    /// The times in which a node could not reach the source, and may have served stale data.
-    source_cuts: Vec<Range<At>>,
     listings: u64,
     /// What a client noticed itself.
     noticed: Option<Violation>,
@@ -134,14 +129,6 @@ impl History {
         self.log.lock().holds.push(during);
     }
 
-    pub(crate) fn set_source_cut(&self, is_cut: bool) {
-        let (now, mut log) = (self.now(), self.log.lock());
-        match log.source_cuts.last_mut().filter(|_| !is_cut) {
-            Some(cut) => cut.end = now,
-            None => log.source_cuts.push(now..At::MAX),
-        }
-    }
-
     pub(crate) fn listed(&self) {
         self.log.lock().listings += 1;
     }
@@ -196,14 +183,8 @@ impl Log {
         unless("no wrong byte", versions.get(seen.value as usize).is_some_and(|made| *made < seen.during.end))?;
         let Some(replaced) = versions.get(seen.value as usize + 1) else { return Ok(()) };
         let age = Duration::from_nanos(seen.during.start.saturating_sub(*replaced));
-        let may_be_stale =
-            self.source_cuts.iter().any(|cut| cut.start < seen.during.end && seen.during.start < cut.end);
-        let policy = Policy::preset(Consistency::CloseToOpen);
-        unless("close-to-open", !seen.is_open || may_be_stale || age <= OPEN_VALIDITY)?;
-        unless(
-            "bounded staleness",
-            age <= policy.acregmax + if may_be_stale { policy.serve_stale } else { Duration::ZERO },
-        )?;
+        unless("close-to-open", !seen.is_open || age.is_zero())?;
+        unless("bounded staleness", age <= Policy::preset(Consistency::CloseToOpen).acregmax)?;
         let is_newer = |other: &Observation| other.file == seen.file && other.value > seen.value;
         let mut earlier =
             self.observations.iter().filter(|other| other.is_announced && other.during.end < seen.during.start);
@@ -229,13 +210,11 @@ mod tests {
                 is_announced: true,
             };
             let observations = reads.iter().map(observe).collect();
-            let source_cuts = std::iter::once(20 * SECOND..30 * SECOND).collect();
-            rule(Log { versions: [(0, vec![0, 10 * SECOND])].into(), observations, source_cuts, ..Log::default() })
+            rule(Log { versions: [(0, vec![0, 10 * SECOND])].into(), observations, ..Log::default() })
         };
-        assert_eq!(seen(&[(11, 0, true), (69, 0, false), (70, 1, false)]), None);
+        assert_eq!(seen(&[(10, 0, true), (69, 0, false), (70, 1, false)]), None);
         assert_eq!(seen(&[(9, 1, false)]), Some("no wrong byte"));
-        assert_eq!(seen(&[(12, 0, true)]), Some("close-to-open"));
-        assert_eq!((seen(&[(25, 0, true)]), seen(&[(31, 0, true)])), (None, Some("close-to-open")));
+        assert_eq!(seen(&[(11, 0, true)]), Some("close-to-open"));
         assert_eq!(seen(&[(71, 0, false)]), Some("bounded staleness"));
         assert_eq!(seen(&[(11, 1, false), (12, 0, false)]), Some("monotonic reads"));
         assert_eq!(rule(Log { created: vec![1, 2, 1], ..Log::default() }), Some("exclusive creation"));

@@ -102,7 +102,7 @@ async fn run(options: &Options, home: &Path) -> (Result<(), Violation>, String, 
     let (mut random, trace) = (Rng::with_seed(options.seed), Trace::start(options.trace));
     let (history, liveness) = (Arc::new(History::new(trace.clone())), Arc::new(Liveness::new(CLIENTS)));
     let files = source::create(&history);
-    let fleet = Fleet::new(home, files.clone(), history.clone(), options.fleet, random.fork());
+    let fleet = Fleet::new(home, files.clone(), &history, options.fleet, random.fork());
     let mut tasks = JoinSet::new();
     tasks.spawn(source::publish(files.clone(), history.clone(), random.fork()));
     for number in 0..CLIENTS {

@@ -10,8 +10,6 @@ use super::{
     log::{Effect, Location, Log, Mutation, Observation},
 };
 
-/// Opens within this time share one revalidation.
-const OPEN_SHARING_US: u64 = 1_000_000;
 /// The longest that a version stays tentative, which is how long a hidden change can outlast the attribute timeout.
 const TENTATIVE_US: u64 = 3_000_000;
 /// Time that revalidating and recalling a delegation add to the attribute timeout.
@@ -144,10 +142,7 @@ impl<'a> Checker<'a> {
             return Some("acknowledged mutations are visible");
         }
         let is_plain = version.origin == Origin::Outside && !observation.is_delegated;
-        if is_plain
-            && share != Share::Scratch
-            && observation.opened_us.is_some_and(|at| version.at_us + OPEN_SHARING_US < at)
-        {
+        if is_plain && share != Share::Scratch && observation.opened_us.is_some_and(|at| version.at_us < at) {
             return Some("close-to-open");
         }
         if is_plain && was_observed {
@@ -282,8 +277,8 @@ mod tests {
     fn stale_reads_are_allowed_only_within_the_bounds() {
         let models = model(&[(10, Origin::Outside, 2)]);
         let violated = |observations| rules(&models, observations, Vec::new());
-        assert_eq!(violated(vec![read(10, 1, true), read(13, 1, false), read(14, 2, true)]), [""; 0]);
-        assert_eq!(violated(vec![read(12, 1, true)]), ["close-to-open"]);
+        assert_eq!(violated(vec![read(9, 1, true), read(13, 1, false), read(14, 2, true)]), [""; 0]);
+        assert_eq!(violated(vec![read(11, 1, true)]), ["close-to-open"]);
         assert_eq!(violated(vec![read(15, 1, false)]), ["bounded staleness"]);
         assert_eq!(violated(vec![read(11, 2, false), read(12, 1, false)]), ["monotonic reads"]);
         assert_eq!(violated(vec![read(9, 2, false), read(11, 0, false)]), ["no wrong byte"; 2]);

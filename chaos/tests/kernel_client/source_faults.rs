@@ -3,9 +3,14 @@
 use std::{fs, time::Duration};
 
 use anyhow::{Result, ensure};
-use forebay_chaos::lab::{net::Net, server::Behind};
+use forebay_chaos::lab::{
+    net::Net,
+    server::{Behind, Server},
+};
 
-use super::{Setup, Tree, WRITER, acknowledged, check_outcome, client, plain_export, stop_writer, wait_for_acks};
+use super::{
+    LEASE_SECONDS, Setup, Tree, WRITER, acknowledged, check_outcome, client, plain_export, stop_writer, wait_for_acks,
+};
 
 const VERSION3: &str = include_str!("../guest/version3.sh");
 const STALLED: &str = include_str!("../guest/stalled.sh");
@@ -45,14 +50,14 @@ fn nfs4_client_works_with_nfs3_source() -> Result<()> {
 }
 
 #[test]
-fn stalled_source_blocks_only_uncached_reads() -> Result<()> {
+fn stalled_source_blocks_only_uncached_reads_under_serve_stale() -> Result<()> {
     let net = Net::create()?;
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o755)?;
     fs::write(data.join("known"), "known\n")?;
     fs::write(data.join("unknown"), "unknown\n")?;
     std::thread::sleep(Duration::from_millis(2200));
-    let mut server = Setup::Cached.start(&net, plain_export(&data), Behind::Ganesha)?;
+    let mut server = Server::start_behind(&net, plain_export(&data), LEASE_SECONDS, Behind::Ganesha, "serve_stale=60")?;
     let mut guest = client(&net, STALLED).limit(Duration::from_secs(240)).boot(&net)?;
     guest.wait_for("MARK read")?;
     server.stall_source(true)?;

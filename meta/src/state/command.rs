@@ -227,6 +227,20 @@ pub enum Command {
     },
     /// Replaces the record for recoveries, if that still has the given revision.
     SetRecovery(Box<super::recovery::RecoveryRecord>),
+    /// As [`Command::Finalize`], and gives exports other options in the same step. Version 5 has introduced it.
+    FinalizeWithOptions {
+        version: u32,
+        checked: Vec<(NodeId, u32)>,
+        edits: Vec<OptionsEdit>,
+    },
+}
+
+/// New options for an export, which must still have the old ones.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OptionsEdit {
+    pub name: String,
+    pub old: ExportRecord,
+    pub options: Vec<String>,
 }
 
 /// A lock or share reservation operation for [`Command::AtHome`]. The equivalent plain [`Command`]s are not fenced.
@@ -316,6 +330,9 @@ impl Command {
             | Self::AnnounceStop(_)
             | Self::SetStores { .. }
             | Self::SetRecovery(_) => Some(Feature::Base),
+            Self::PutExport { record, .. } if record.options.iter().any(|it| it == "policy=one-second") => {
+                Some(Feature::ExactOpens)
+            }
             _ => None,
         }
     }

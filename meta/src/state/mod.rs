@@ -43,7 +43,7 @@ use changes::decode_row;
 pub use changes::{Bytes, Change, Changes, Damaged, Table};
 use clients::Recorded;
 pub use clients::{CLIENTS_MAX, ClientRecord, Clients, Home};
-pub use command::{Command, DecodeError, FORGET_MAX, Locking, Reply};
+pub use command::{Command, DecodeError, FORGET_MAX, Locking, OptionsEdit, Reply};
 pub use fsids::{FsidKey, Fsids};
 pub use host_commands::DEADLOCK;
 pub use hosts::{Host, HostCall, HostChange, HostName, Hosts, Sighting};
@@ -146,7 +146,10 @@ impl State {
                 }
                 self.nodes.admit(key, changes).map_or_else(|why| Reply::Refused(why.into()), Reply::Node)
             }
-            Command::Finalize { version, checked } => self.finalize(*version, checked, changes),
+            Command::Finalize { version, checked } => self.finalize(*version, checked, &[], changes),
+            Command::FinalizeWithOptions { version, checked, edits } => {
+                self.finalize(*version, checked, edits, changes)
+            }
             Command::RemoveHandles(keys) => done(self.exports.remove_handles(keys, changes)),
             Command::SpendBudget(spending) => {
                 let is_served = self.exports.export(&spending.export).is_some();

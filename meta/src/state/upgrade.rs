@@ -1,7 +1,7 @@
 //! The finalisation of an upgrade, which raises the [cluster version](super::version).
 
 use super::{
-    Changes, NodeId, NodeState, Reply, State, Table,
+    Changes, ExportRecord, NodeId, NodeState, OptionsEdit, Reply, State, Table,
     earlier_releases::FIRST_VERSION,
     version::{Feature, VERSION},
 };
@@ -21,16 +21,31 @@ impl State {
         running.map(|(id, node)| (id, node.epoch))
     }
 
-    pub(super) fn finalize(&mut self, version: u32, checked: &[(NodeId, u32)], changes: &mut Changes) -> Reply {
+    pub(super) fn finalize(
+        &mut self,
+        version: u32,
+        checked: &[(NodeId, u32)],
+        edits: &[OptionsEdit],
+        changes: &mut Changes,
+    ) -> Reply {
         if version <= self.cluster_version() {
             return Reply::Done;
         }
         if let Some((node, _)) = self.running_nodes().find(|process| !checked.contains(process)) {
             return Reply::Refused(format!("node {} has started since the nodes were checked; try again", node.0));
         }
+        if let Some(edit) = edits.iter().find(|edit| self.exports.export(&edit.name) != Some(&edit.old)) {
+            return Reply::Refused(format!("export {} has just been changed; try again", edit.name));
+        }
+        for OptionsEdit { name, old, options } in edits {
+            let record = ExportRecord { source: old.source.clone(), options: options.clone() };
+            // An existing export with the same source is always replaced.
+            let _ = self.exports.put(name, &record, true, changes);
+        }
+        let had_base = self.supports(Feature::Base);
         self.set_version(version);
         changes.put(Table::Facts, VERSION, &version);
-        if self.supports(Feature::Base) {
+        if !had_base && self.supports(Feature::Base) {
             self.migrate_to_base(changes);
         }
         Reply::Done

@@ -7,7 +7,7 @@
 /// The lowest version at which a node serves, that of release 0.3.0. A node raises a lower one when it starts.
 pub const BASE_VERSION: u32 = 4;
 /// The highest version that this program supports.
-pub const LATEST_VERSION: u32 = 4;
+pub const LATEST_VERSION: u32 = 5;
 
 /// The key in [`Table::Facts`](super::Table::Facts). It is absent at version 1.
 pub(super) const VERSION: &[u8] = b"version";
@@ -17,13 +17,27 @@ pub(super) const VERSION: &[u8] = b"version";
 pub enum Feature {
     /// Everything of release 0.3.0. Only code that runs before a node serves, or that reads a backup, checks this.
     Base,
+    /// Exact opens under `close-to-open`, and `policy=one-second`.
+    ExactOpens,
 }
 
 impl Feature {
+    /// Why a command that needs the feature is refused.
+    pub fn refusal(self) -> String {
+        let what = match self {
+            Self::Base => "this change",
+            Self::ExactOpens => "policy=one-second",
+        };
+        format!(
+            "{what} is unknown to the previous release; upgrade all nodes, and run `forebay upgrade finalize` first"
+        )
+    }
+
     /// Returns the first cluster version that enables the feature.
     pub const fn version(self) -> u32 {
         match self {
             Self::Base => BASE_VERSION,
+            Self::ExactOpens => 5,
         }
     }
 }

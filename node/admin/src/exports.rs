@@ -191,6 +191,9 @@ async fn handle(verb: Verb, admin: &Admin, headers: &HeaderMap, change: Change) 
         Some(record) => Command::PutExport { name: name.clone(), record: record.clone() },
         None => Command::RemoveExport { name: name.clone() },
     };
+    if let Some(feature) = command.feature().filter(|it| !exports.metadata().read(|state| state.supports(*it))) {
+        return Err(conflict(feature.refusal()));
+    }
     match exports.metadata().propose(command).await {
         Ok(Reply::Done) => {}
         Ok(Reply::Refused(reason)) => return Err(conflict(reason)),

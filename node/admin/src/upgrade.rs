@@ -2,12 +2,14 @@
 
 use axum::{
     Json,
-    extract::State,
+    extract::{Query, State},
     http::{HeaderMap, StatusCode},
 };
+use forebay_config::ExportSettings;
+use forebay_exports::table;
 use forebay_meta::{
     Command, Reply,
-    state::{LATEST_VERSION, NodeId},
+    state::{Feature, LATEST_VERSION, NodeId, OptionsEdit},
 };
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
@@ -22,6 +24,16 @@ pub struct UpgradeStatus {
     pub latest_version: u32,
     /// The running nodes, and voters that are lost.
     pub nodes: Vec<NodeVersion>,
+    /// The exports and discovery rules whose opens become exact at the finalisation.
+    #[serde(default)]
+    pub changing_exports: Vec<String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Finalisation {
+    /// Gives the changing exports `policy=one-second` in the same commit.
+    one_second: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,16 +83,56 @@ async fn collect(admin: &Admin) -> UpgradeStatus {
         cluster_version,
         latest_version: LATEST_VERSION,
         nodes: join_all(processes.into_iter().map(query)).await,
+        changing_exports: changing_exports(admin).iter().map(ExportSettings::key).collect(),
     }
 }
 
-pub(super) async fn finalize(State(admin): State<Admin>, headers: HeaderMap) -> Result<Json<UpgradeStatus>, Refusal> {
+/// The exports whose policy changes at the finalisation. Derived ones follow their origins.
+fn changing_exports(admin: &Admin) -> Vec<ExportSettings> {
+    if admin.server.plane.read(|state| state.supports(Feature::ExactOpens)) {
+        return Vec::new();
+    }
+    let rows = admin.exports.iter().flat_map(|exports| exports.rows());
+    let own = rows.filter(|(_, record)| table::origin(record).is_none());
+    own.filter_map(|(key, record)| ExportSettings::of_record(&key, &record).ok())
+        .filter(|it| it.changes_at_finalising())
+        .collect()
+}
+
+/// The command that finalises the upgrade.
+fn command(admin: &Admin, request: &Finalisation, checked: Vec<(NodeId, u32)>) -> Result<Command, Refusal> {
+    if !request.one_second {
+        return Ok(Command::Finalize { version: LATEST_VERSION, checked });
+    }
+    if admin.cluster.is_none() {
+        let reason = "a standalone node takes its exports from its configuration; add policy=one-second,serve_stale=60 \
+            there and reload it, then finalise without --one-second";
+        return Err(Refusal(StatusCode::CONFLICT, reason.into()));
+    }
+    let edit = |export: ExportSettings| {
+        let old = admin.server.plane.read(|state| state.exports.export(&export.key()).cloned())?;
+        let options = ExportSettings::of_record(&export.key(), &old).ok()?.options_with_one_second();
+        Some(OptionsEdit { name: export.key(), old, options })
+    };
+    let edits = changing_exports(admin).into_iter().filter_map(edit).collect();
+    Ok(Command::FinalizeWithOptions { version: LATEST_VERSION, checked, edits })
+}
+
+pub(super) async fn finalize(
+    State(admin): State<Admin>,
+    headers: HeaderMap,
+    Query(request): Query<Finalisation>,
+) -> Result<Json<UpgradeStatus>, Refusal> {
     admin.access.authorize(&headers)?;
     let unavailable =
         |error: String| Refusal(StatusCode::SERVICE_UNAVAILABLE, format!("the metadata store is unavailable: {error}"));
     let store = &admin.server.plane;
     store.catch_up().await.map_err(|error| unavailable(error.to_string()))?;
     let status = collect(&admin).await;
+    if status.cluster_version >= LATEST_VERSION && request.one_second {
+        let reason = "the upgrade is already finalised; use `forebay export set NAME policy=one-second serve_stale=60`";
+        return Err(Refusal(StatusCode::CONFLICT, reason.into()));
+    }
     if status.cluster_version >= LATEST_VERSION {
         return Ok(Json(status));
     }
@@ -91,12 +143,12 @@ pub(super) async fn finalize(State(admin): State<Admin>, headers: HeaderMap) -> 
         return Err(Refusal(StatusCode::CONFLICT, reason));
     }
     let checked = status.nodes.iter().map(|node| (NodeId(node.node), node.epoch)).collect();
-    match store.propose(Command::Finalize { version: LATEST_VERSION, checked }).await {
+    match store.propose(command(&admin, &request, checked)?).await {
         Ok(Reply::Refused(reason)) => Err(Refusal(StatusCode::CONFLICT, reason)),
         Ok(_) => {
             tracing::info!(version = LATEST_VERSION, "the upgrade is finalised");
             store.catch_up().await.map_err(|error| unavailable(error.to_string()))?;
-            Ok(Json(UpgradeStatus { cluster_version: LATEST_VERSION, ..status }))
+            Ok(Json(UpgradeStatus { cluster_version: LATEST_VERSION, changing_exports: Vec::new(), ..status }))
         }
         Err(error) => Err(unavailable(error.to_string())),
     }

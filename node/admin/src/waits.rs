@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 
 /// The interval between the snapshots of [`RecentWaits`].
 const SNAPSHOT_MS: u64 = 60_000;
+/// Files hardly change if at most one in this many checks finds a change.
+const RARE_CHANGES: u64 = 100;
 
 /// The waits of one cause.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -37,22 +39,64 @@ pub(crate) struct ExportWaits {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Waits(pub(crate) BTreeMap<String, ExportWaits>);
 
+/// The checks of an export under `close-to-open`, by their results.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Checks {
+    pub(crate) all: u64,
+    pub(crate) repeated: u64,
+    pub(crate) changed: u64,
+}
+
+impl Checks {
+    pub(crate) fn of(source: &NetworkSource) -> Self {
+        let counters = source.cached.counters();
+        let (repeated, changed) = (counters.checks_repeated.sum(), counters.checks_changed.sum());
+        Self { all: repeated + changed + counters.checks_unchanged.sum(), repeated, changed }
+    }
+
+    pub(crate) fn since(self, before: Self) -> Self {
+        Self {
+            all: self.all.saturating_sub(before.all),
+            repeated: self.repeated.saturating_sub(before.repeated),
+            changed: self.changed.saturating_sub(before.changed),
+        }
+    }
+
+    /// `policy=one-second` and what it would save, if the files hardly change.
+    pub(crate) fn remedy(self) -> Option<String> {
+        (self.changed * RARE_CHANGES <= self.all).then(|| {
+            format!(
+                "policy=one-second, if opens may be a second old: it would have saved {} of the {} checks at the source, \
+                 and makes most others ahead of the client ({} found a change)",
+                self.repeated, self.all, self.changed
+            )
+        })
+    }
+}
+
 /// What removes a wait, other than what the export already has.
-fn remedy(cause: WaitCause, source: Option<&NetworkSource>) -> &'static str {
-    match (cause, source.map(|source| source.cached.policy())) {
-        (WaitCause::Open, Some(policy)) if policy.consistency == Consistency::Scratch => {
+fn remedy(cause: WaitCause, source: Option<&NetworkSource>) -> String {
+    let Some((source, policy)) = source.map(|it| (it, it.cached.policy())) else { return cause.remedy().into() };
+    match cause {
+        WaitCause::MissingName if policy.lookupcache == LookupCache::All => "shorter search paths",
+        WaitCause::Open | WaitCause::MissingName if policy.checks_opens => {
+            let changing = || "fewer opens, since the files change too often for a weaker policy".into();
+            return Checks::of(source).remedy().unwrap_or_else(changing);
+        }
+        WaitCause::Open if policy.consistency == Consistency::Scratch => {
             "ro for clients that only read, and forebay warm"
         }
-        (WaitCause::MissingName, Some(policy)) if policy.lookupcache == LookupCache::All => "shorter search paths",
+        WaitCause::Expired if policy.has_recent_attributes() => WaitCause::Open.remedy(),
         _ => cause.remedy(),
     }
+    .into()
 }
 
 /// The description and the remedy of the cause with this label.
 pub(crate) fn explain(network: &RemoteSources, export: &str, label: &str) -> (String, String) {
     let Some(cause) = forebay_cache::WaitCause::from_label(label) else { return (label.into(), String::new()) };
     let source = network.sources().into_iter().find(|source| source.export == export);
-    (cause.description().into(), remedy(cause, source.as_deref()).into())
+    (cause.description().into(), remedy(cause, source.as_deref()))
 }
 
 impl Waits {
@@ -61,7 +105,7 @@ impl Waits {
         let mut all = BTreeMap::new();
         for source in network.sources().iter() {
             let causes = source.cached.waits().into_iter().map(|(cause, time)| {
-                let (description, remedy) = (cause.description().into(), remedy(cause, Some(source)).into());
+                let (description, remedy) = (cause.description().into(), remedy(cause, Some(source)));
                 (cause.label().into(), Wait { seconds: time.as_secs_f64(), description, remedy })
             });
             let (totals, prefetching) = (source.cached.prefetch_totals(), source.cached.is_prefetching());

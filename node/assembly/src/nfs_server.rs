@@ -46,15 +46,13 @@ pub(super) fn start_in_cluster(
     let security = security(settings, &storage.client.ids, cluster.epoch, Some(cluster))?;
     let clients = settings.cluster.as_ref().and_then(|cluster| cluster.clients);
     let client_address = clients.and_then(|clients| client_address(clients, cluster, settings.listen));
-    let mut network = None;
-    let server = Server::in_cluster(cluster, Vec::new(), options(settings), security, |host| {
+    let parts = |host| {
         let coherence = Coherence::begin(cluster, host);
         let services = ClusterServices { me: cluster.me, coherence: coherence.clone(), chunks };
-        let sources = network.insert(Arc::new(RemoteSources::new(storage, Some(services)))).clone();
+        let sources = Arc::new(RemoteSources::new(storage, Some(services)));
         ClusterParts { sources, registry: coherence, links: encryption::links(cluster), client_address }
-    })?;
-    cluster.run(server.clone().fence_failed_nodes());
-    Ok((server, network.expect("a server is built with its parts")))
+    };
+    Ok(Server::in_cluster(cluster, options(settings), security, parts, |fencing| cluster.run(fencing))?)
 }
 
 fn options(settings: &Settings) -> ServerOptions {

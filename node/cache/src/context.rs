@@ -27,6 +27,8 @@ pub(crate) enum Miss {
     /// A revalidation after the source has refused another caller's.
     Attributes(Freshness),
     Access,
+    /// A [check](crate::attributes::checks), which all users share.
+    Check,
     /// A revalidation with [`Freshness::Now`].
     AtSource,
     Acl,

@@ -10,6 +10,11 @@ use crate::tiers::Tiers;
 pub struct CachedCounters {
     /// Revalidations that sent a request or joined one.
     pub revalidations: Count,
+    /// Checks that found no change, within a second of the object's last validation.
+    pub checks_repeated: Count,
+    /// Other checks that found no change.
+    pub checks_unchanged: Count,
+    pub checks_changed: Count,
     /// Replies served from stale entries because the source was unreachable.
     pub stale: Count,
     /// Lookups served from the dentry cache.
@@ -45,7 +50,13 @@ impl CachedCounters {
         let read = |tier: &'static str| {
             Count::new(counter!("forebay_read_bytes_total", "export" => export.to_owned(), "tier" => tier))
         };
+        let checks = |result: &'static str| {
+            Count::new(counter!("forebay_checks_total", "export" => export.to_owned(), "result" => result))
+        };
         Self {
+            checks_repeated: checks("repeated"),
+            checks_unchanged: checks("unchanged"),
+            checks_changed: checks("changed"),
             revalidations: count("forebay_revalidations_total"),
             stale: count("forebay_served_stale_total"),
             name_hits: count("forebay_name_hits_total"),

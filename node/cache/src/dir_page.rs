@@ -23,40 +23,26 @@ use super::{
 /// The prefix of silly-rename names, which are hidden from directory listings.
 pub(crate) const SILLY_RENAME_PREFIX: &[u8] = b".nfs.forebay-";
 
-/// Cached pages, by directory key, version ID and cookie.
-pub(crate) type Pages = quick_cache::sync::Cache<(u128, u64, u64), PagePart, PageWeighter>;
-
-/// Weighs a cached page by the entries that it can serve.
-#[derive(Clone, Debug)]
-pub(crate) struct PageWeighter;
-
-impl quick_cache::Weighter<(u128, u64, u64), PagePart> for PageWeighter {
-    fn weight(&self, _key: &(u128, u64, u64), part: &PagePart) -> u64 {
-        // Several parts can keep one page in memory. Each counts the entries from its own start.
-        let (entries, names) =
-            (&part.page.entries[part.from..], part.page.names.len() - part.page.name_start(part.from));
-        PAGE_OVERHEAD + (size_of_val(entries) + names + size_of_val(&*part.page.subdirectories)) as u64
-    }
-}
-
 /// Approximate memory of an empty page.
-const PAGE_OVERHEAD: u64 = 256;
-/// The typical size of a page, used to estimate how many fit.
-const TYPICAL_PAGE_BYTES: u64 = 16 << 10;
+const PAGE_OVERHEAD: u64 = 160;
 
 /// A longer listing is not sorted.
 const SORTED_MAX: usize = 64 << 10;
-
-/// Creates an empty page cache with a capacity of `bytes`.
-pub(crate) fn new_pages(bytes: u64) -> Pages {
-    Pages::with_weighter(usize::try_from(bytes / TYPICAL_PAGE_BYTES).unwrap_or(usize::MAX), bytes, PageWeighter)
-}
 
 /// A page from index `from` onwards.
 #[derive(Clone, Debug)]
 pub(crate) struct PagePart {
     pub page: Arc<CachedDirPage>,
     pub from: usize,
+}
+
+impl PagePart {
+    /// Several parts can keep one page in memory. Each counts the entries from its own start.
+    pub(crate) fn memory(&self) -> u64 {
+        let (entries, names) =
+            (&self.page.entries[self.from..], self.page.names.len() - self.page.name_start(self.from));
+        PAGE_OVERHEAD + (size_of_val(entries) + names + size_of_val(&*self.page.subdirectories)) as u64
+    }
 }
 
 /// One READDIR reply.
@@ -67,6 +53,8 @@ pub struct CachedDirPage {
     /// The subdirectories that a tree prefetch may enter.
     pub(crate) subdirectories: Box<[Key]>,
     pub(super) requested_at: Instant,
+    /// A digest of the entries and the end, by which equal pages are recognised.
+    pub(super) content: u64,
     pub(super) entries: Box<[CachedDirEntry]>,
     /// All names, concatenated.
     pub(super) names: Bytes,
@@ -124,7 +112,7 @@ pub struct Listing {
     ranks: Vec<u32>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Hash)]
 pub(super) struct CachedDirEntry {
     pub(super) cookie: u64,
     /// [`Key::NONE`] if the source returned an error for the entry.

@@ -75,6 +75,8 @@ pub enum Freshness {
     Open,
     /// Within the attribute timeout and [`OPEN_VALIDITY`].
     Recent,
+    /// As [`Freshness::Recent`], after a [check](crate::attributes::checks) with which a client's call begins.
+    Checked,
     /// Requested from the source itself since the operation began.
     Now,
 }
@@ -325,10 +327,12 @@ impl FileState {
         match need {
             _ if self.carried_ms == 0 => Duration::ZERO,
             Freshness::Open | Freshness::Now => Duration::ZERO,
-            Freshness::Recent if self.attributes.kind == FileKind::Directory && !self.may_hide_change() => {
+            Freshness::Recent | Freshness::Checked
+                if self.attributes.kind == FileKind::Directory && !self.may_hide_change() =>
+            {
                 Duration::ZERO
             }
-            Freshness::Timeout | Freshness::Recent => self.carried_for(),
+            Freshness::Timeout | Freshness::Recent | Freshness::Checked => self.carried_for(),
         }
     }
 
@@ -336,7 +340,7 @@ impl FileState {
         let timeout = || self.window.min(policy.max_timeout(self.attributes.kind));
         match (policy.consistency, need) {
             (Consistency::Strict, _) | (_, Freshness::Open | Freshness::Now) => Duration::ZERO,
-            (_, Freshness::Recent) => timeout().min(OPEN_VALIDITY),
+            (_, Freshness::Recent | Freshness::Checked) => timeout().min(OPEN_VALIDITY),
             (_, Freshness::Timeout) => timeout(),
         }
     }

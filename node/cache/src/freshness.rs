@@ -22,6 +22,8 @@ pub(crate) enum Operation {
     Read,
     /// Attributes and permissions, and a directory's names.
     Attributes(Client),
+    /// A call that may open a directory or follow a name in it: its GETATTR, or a LOOKUP that may be an open.
+    OpenDirectory(Client),
     /// A directory's proof that a name does not exist.
     MissingName(Client),
     /// An NFSv4 OPEN for reading. `is_whole`: all of the file's data is cached.
@@ -73,7 +75,7 @@ impl Verdict {
     }
 }
 
-/// Decides for a call that `began` then.
+/// Decides for a call that `began` then, and has made its check if it needs one.
 #[inline]
 pub(crate) fn decide(
     entry: &FileState,
@@ -88,7 +90,10 @@ pub(crate) fn decide(
     if entry.gone {
         return Verdict::Gone;
     }
-    let need = need(entry, operation, policy, standing.is_quiet, began);
+    let need = match need(entry, operation, policy, standing.is_quiet, began) {
+        Freshness::Checked => Freshness::Recent,
+        need => need,
+    };
     let satisfies = |need| standing.is_coherent && !standing.is_expired && entry.is_fresh(policy, need, began);
     let may_confirm = need == Freshness::Open && policy.consistency == Consistency::Scratch && standing.is_quiet;
     // Another node may still reach the source and mutate the object.
@@ -126,24 +131,36 @@ pub(crate) fn need(
             && entry.version.is_stable()
             && !entry.is_expiring(now)
     };
+    // Without timeouts, every revalidation is exact.
+    let is_checked = policy.checks_opens && !policy.acregmax.max(policy.acdirmax).is_zero();
     match (operation, entry.attributes.kind) {
         (Operation::Write, _) => Freshness::Now,
-        (Operation::SharedLock, _) => Freshness::Recent,
-        (Operation::StatelessListing { may_modify }, _) => listing_need(policy, may_modify),
-        (Operation::MissingName(_), _) if policy.lookupcache != LookupCache::All => Freshness::Now,
-        (Operation::MissingName(_), _) if !is_read_mostly && !is_quiet => Freshness::Now,
+        (Operation::Read, _) => Freshness::Timeout,
+        (Operation::SharedLock | Operation::OpenDirectory(_) | Operation::Open { .. }, _)
+        | (Operation::StatelessOpen { .. }, FileKind::Regular)
+            if is_checked =>
+        {
+            Freshness::Checked
+        }
+        (Operation::MissingName(client), _) => match (policy.consistency, policy.lookupcache) {
+            (Consistency::Scratch, LookupCache::All) => directory_need(policy, client),
+            (Consistency::OneSecond, LookupCache::Positive) | (_, LookupCache::All) if is_quiet => Freshness::Recent,
+            _ => Freshness::Now,
+        },
         // A client follows its cached link for as long as GETATTR finds the link.
-        (Operation::Attributes(client) | Operation::MissingName(client), FileKind::Directory | FileKind::Symlink) => {
-            directory_need(policy, client)
+        (Operation::OpenDirectory(client), _)
+        | (Operation::Attributes(client), FileKind::Directory | FileKind::Symlink) => directory_need(policy, client),
+        (Operation::StatelessListing { may_modify: true }, _) if is_read_mostly => Freshness::Recent,
+        (Operation::Attributes(_) | Operation::StatelessListing { .. }, _) if !policy.has_recent_attributes() => {
+            Freshness::Timeout
         }
         (Operation::Open { is_whole: false }, FileKind::Regular) => Freshness::Open,
         (
             Operation::Open { is_whole: true } | Operation::StatelessOpen { is_whole: true, may_modify: false },
             FileKind::Regular,
         ) if is_read_at_once() => Freshness::Timeout,
-        // The target of a replaced link may be gone, and clients do not retry after ENOENT.
-        (Operation::Open { .. } | Operation::StatelessOpen { .. }, _) => Freshness::Recent,
-        (Operation::Read | Operation::Attributes(_) | Operation::MissingName(_), _) => Freshness::Timeout,
+        // That includes READLINK: the target of a replaced link may be gone, and clients do not retry after ENOENT.
+        _ => Freshness::Recent,
     }
 }
 
@@ -154,12 +171,6 @@ pub(crate) fn directory_need(policy: &Policy, client: Client) -> Freshness {
         (Consistency::Scratch, Client::Reader) => Freshness::Timeout,
         _ => Freshness::Recent,
     }
-}
-
-/// How fresh a file must be for [`Operation::StatelessListing`]. Only long timeouts exceed those of the client's own cache.
-#[inline]
-pub(crate) fn listing_need(policy: &Policy, may_modify: bool) -> Freshness {
-    if may_modify && policy.consistency == Consistency::Scratch { Freshness::Recent } else { Freshness::Timeout }
 }
 
 #[cfg(test)]

@@ -30,6 +30,7 @@ mod lookup_marks;
 pub mod manage;
 mod options;
 mod ownership;
+mod pages;
 mod peer_service;
 mod policy;
 mod prefetch;
@@ -64,12 +65,18 @@ use xxhash_rust::xxh3::xxh3_64;
 
 pub(crate) use self::dir_page::SILLY_RENAME_PREFIX;
 use self::{
-    attributes::AttributeCache, context::Context, counters::CachedCounters, data::DataCache, directory::DirectoryCache,
-    inheritance::InheritanceQueue, ownership::Standalone, prefetcher::Prefetcher, repair::Repair,
+    attributes::{AttributeCache, FileHorizons},
+    context::Context,
+    counters::CachedCounters,
+    data::DataCache,
+    directory::DirectoryCache,
+    inheritance::InheritanceQueue,
+    ownership::Standalone,
+    prefetcher::Prefetcher,
+    repair::Repair,
     single_flight::SingleFlight,
 };
 pub use self::{
-    attributes::FileHorizons,
     cluster::{
         context::ClusterContext,
         source::ClusterSource,
@@ -111,6 +118,20 @@ pub struct CachedSource {
     in_use: tokio::sync::watch::Sender<()>,
 }
 
+/// What the exports of a node share.
+#[derive(Clone, Debug)]
+pub struct NodeCaches {
+    pub chunks: Arc<Cache>,
+    /// Makes a mutation through one export visible through all.
+    files: Arc<FileHorizons>,
+}
+
+impl From<Arc<Cache>> for NodeCaches {
+    fn from(chunks: Arc<Cache>) -> Self {
+        Self { chunks, files: Arc::default() }
+    }
+}
+
 /// The stable number under which the chunk store accounts for an export's data.
 pub fn export_number(name: &str) -> u64 {
     xxh3_64(name.as_bytes())
@@ -122,23 +143,23 @@ impl CachedSource {
     pub fn new(
         (name, url): (&str, &str),
         remote: Arc<dyn RemoteSource>,
-        cache: Arc<Cache>,
+        shared: impl Into<NodeCaches>,
         options: CachedOptions,
         seed: u64,
     ) -> Arc<Self> {
-        Self::build((name, url), remote, cache, options, seed, None)
+        Self::build((name, url), remote, shared.into(), options, seed, None)
     }
 
     /// As [`CachedSource::new`], for a node of a cluster.
     pub fn clustered(
         (name, url): (&str, &str),
         cluster: ClusterContext,
-        cache: Arc<Cache>,
+        shared: impl Into<NodeCaches>,
         options: CachedOptions,
         seed: u64,
     ) -> Arc<Self> {
         let (remote, source) = (cluster.source.clone(), cluster.source.clone());
-        let cached = Self::build((name, url), remote, cache, options, seed, Some(cluster));
+        let cached = Self::build((name, url), remote, shared.into(), options, seed, Some(cluster));
         let export_cache: Arc<dyn forebay_coherence::coherence::ExportCache> = cached.clone();
         source.coherence().register(source.name(), &export_cache);
         cached
@@ -147,7 +168,7 @@ impl CachedSource {
     fn build(
         (name, url): (&str, &str),
         remote: Arc<dyn RemoteSource>,
-        cache: Arc<Cache>,
+        NodeCaches { chunks: cache, files }: NodeCaches,
         options: CachedOptions,
         seed: u64,
         cluster: Option<ClusterContext>,
@@ -159,7 +180,7 @@ impl CachedSource {
         let stats = cache.stats();
         let capacity = stats.ram.capacity + stats.nvme.capacity;
         let context = Arc::new(Context::new((name, url), remote, ownership, options, capacity));
-        let attributes = Arc::new(AttributeCache::new(context.clone(), url, seed));
+        let attributes = Arc::new(AttributeCache::new(context.clone(), url, files, seed));
         let data = Arc::new(DataCache::new(context.clone(), attributes.clone(), cache, export_number(name), url));
         let directories = Arc::new(DirectoryCache::new(context.clone(), attributes.clone(), data.clone()));
         let prefetcher =
@@ -262,12 +283,6 @@ impl CachedSource {
         self.attributes.expire(forebay_coherence::Expiry::All);
     }
 
-    /// Joins the other exports of the node, so that a mutation through one is seen through all. Call it before the first
-    /// request.
-    pub fn share_files(&self, files: &Arc<FileHorizons>) {
-        self.attributes.horizons.share(files);
-    }
-
     /// Declares whether another export leads to the same objects.
     pub fn set_overlapping(&self, overlaps: bool) {
         self.attributes.horizons.set_overlapping(overlaps);
@@ -280,6 +295,10 @@ impl CachedSource {
     /// Drops all cached metadata, so that the next requests go to the source. File data stays cached.
     pub fn invalidate_metadata(&self) {
         self.attributes.clear();
+        self.drop_listings();
+    }
+
+    pub fn drop_listings(&self) {
         self.directories.pages.clear();
     }
 

@@ -159,9 +159,9 @@ impl CachedSource {
         // Data that was carried across mutations is older than the attributes. Peers get only dentries with proof.
         let carried = if file.kind() == FileKind::Regular { state.carried_for() } else { Duration::ZERO };
         // The peer counts the age from its request, so the wait for the source is not part of it.
-        let age = state
-            .asked
-            .map_or(0, |validated_at| (peer.began + carried).saturating_duration_since(validated_at).as_millis());
+        let age = state.asked.map_or(0, |validated_at| {
+            (peer.began + carried).saturating_duration_since(validated_at).as_nanos().div_ceil(1_000_000)
+        });
         Some(AttributeGrant {
             attributes: state.attributes.clone(),
             content: state.version_id(),
@@ -435,7 +435,7 @@ impl CachedSource {
         let before = dir.state().attributes.clone();
         loop {
             let FetchedPage { page: resolved, version_id, is_fresh } =
-                self.directories.page_for_peer(user, &dir, (cookie, bytes as usize), access.execute).await?;
+                self.directories.page_for_peer(user, &dir, (cookie, bytes as usize)).await?;
             let page = &resolved.page;
             if resolved.is_empty() && !page.eof {
                 // The page has only hidden entries.

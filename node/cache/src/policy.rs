@@ -11,7 +11,9 @@ use forebay_vfs::{FileAttributes, FileKind, Time};
 pub enum Consistency {
     /// `read-mostly`: readers see changes of directories and small files within the attribute timeout.
     Scratch,
-    /// Changes at the source are seen at opens and in directories, and otherwise within the attribute timeout.
+    /// Changes at the source are seen within a second, except in the data of open files.
+    OneSecond,
+    /// As [`Consistency::OneSecond`], but opens, locks and missing names are exact.
     #[default]
     CloseToOpen,
     /// Changes at the source are seen immediately, because every call revalidates.
@@ -42,6 +44,9 @@ pub enum OnPartition {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
     pub consistency: Consistency,
+    /// Whether calls that may be opens ask the source. `close-to-open` lacks this only if nobody else writes at the source,
+    /// or before an upgrade from 0.3.0 is finalised. Files then keep their attribute timeout too.
+    pub checks_opens: bool,
     /// The attribute timeout of a file that has just changed.
     pub acregmin: Duration,
     /// The attribute timeout of a file that has long been unchanged.
@@ -72,16 +77,17 @@ pub(crate) const REFRESH_SHARE: u32 = 16;
 pub(crate) const STABLE_AFTER: Duration = Duration::from_secs(2);
 
 impl Policy {
-    /// A preset: `read-mostly`, `close-to-open` or `strict`.
+    /// A preset: `read-mostly`, `one-second`, `close-to-open` or `strict`.
     pub fn preset(consistency: Consistency) -> Self {
         let seconds = Duration::from_secs;
         let ((acregmin, acregmax), (acdirmin, acdirmax), lookupcache, serve_stale) = match consistency {
             Consistency::Scratch => ((60, 3600), (60, 3600), LookupCache::All, 3600),
-            Consistency::CloseToOpen => ((3, 60), (30, 60), LookupCache::Positive, 60),
+            Consistency::OneSecond | Consistency::CloseToOpen => ((3, 60), (30, 60), LookupCache::Positive, 0),
             Consistency::Strict => ((0, 0), (0, 0), LookupCache::None, 0),
         };
         Self {
             consistency,
+            checks_opens: consistency == Consistency::CloseToOpen,
             acregmin: seconds(acregmin),
             acregmax: seconds(acregmax),
             acdirmin: seconds(acdirmin),
@@ -95,6 +101,11 @@ impl Policy {
     /// Whether attributes can be served to more than the call that fetched them.
     pub(crate) fn caches_attributes(&self) -> bool {
         self.consistency != Consistency::Strict && !self.max_timeout(FileKind::Regular).is_zero()
+    }
+
+    /// Whether the attributes of files have the one-second rule.
+    pub fn has_recent_attributes(&self) -> bool {
+        self.checks_opens || matches!(self.consistency, Consistency::OneSecond | Consistency::Strict)
     }
 
     /// How long attributes must stay valid for a predicted use, or else be prefetched again.

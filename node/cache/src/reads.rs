@@ -12,6 +12,7 @@ use crate::{
     CachedFile, CachedOptions, CachedSource, Policy,
     directory::{CachedName, ListRequest, Reader},
     file::Freshness,
+    freshness::Operation,
 };
 
 impl CachedSource {
@@ -60,7 +61,7 @@ impl CachedSource {
 
     /// The cached attributes, if they are valid.
     pub fn attributes_now(&self, file: &CachedFile) -> Option<FileAttributes> {
-        self.attributes.attributes_now(file, self.client)
+        self.attributes.attributes_now(file, self.directories.stat())
     }
 
     /// The attributes, if they were requested since `began`, as after a WRITE. They are correct for a call that began
@@ -140,6 +141,9 @@ impl CachedSource {
         file: &Arc<CachedFile>,
     ) -> Result<(), SourceError> {
         let began = Instant::now();
+        if self.attributes.needs_check(file, Operation::Open { is_whole: true }) {
+            return Box::pin(self.data.check_for_open(user, file, began)).await;
+        }
         // The client has resolved the name in its own cache, as in NFSv3, so only the file can show that it was replaced.
         let stateless = {
             let state = file.state();
@@ -160,6 +164,16 @@ impl CachedSource {
         dir: &Arc<CachedFile>,
         name: &[u8],
     ) -> Result<(Arc<CachedFile>, u64), SourceError> {
+        let began = Instant::now();
+        if self.attributes.needs_check(dir, self.directories.open_directory())
+            && let Some((file, change)) = self.check_name(user, (dir, name), true, began).await?
+        {
+            match self.data.complete_open(user, &file, began).await {
+                // It has just been removed or replaced.
+                Err(SourceError::Stale) => {}
+                completed => return completed.map(|()| (file, change)),
+            }
+        }
         let (file, change) = self.directories.open_by_name(user, dir, name).await?;
         if file.state().has_names() {
             return Ok((file, change));
@@ -167,6 +181,18 @@ impl CachedSource {
         self.resolve_again(user, dir, name, &file).await?;
         let (file, change) = self.directories.open_by_name(user, dir, name).await?;
         if file.state().gone { Err(SourceError::Stale) } else { Ok((file, change)) }
+    }
+
+    /// See [`DirectoryCache::check_name`](crate::directory::DirectoryCache::check_name). `None` in an outage that
+    /// `serve_stale` may cover.
+    pub(crate) async fn check_name(
+        &self,
+        user: &Credentials,
+        at: (&Arc<CachedFile>, &[u8]),
+        is_open: bool,
+        began: Instant,
+    ) -> Result<Option<(Arc<CachedFile>, u64)>, SourceError> {
+        self.attributes.unless_outage(Box::pin(self.directories.check_name(user, at, is_open, began)).await)
     }
 
     /// Resolves a name at the source after it has led to an object that no longer exists.
@@ -212,6 +238,9 @@ impl CachedSource {
         dir: &CachedFile,
         name: &[u8],
     ) -> Option<(Arc<CachedFile>, u64)> {
+        if self.attributes.needs_check(dir, self.directories.open_directory()) {
+            return None;
+        }
         self.directories.open_now(user, dir, name, Instant::now())
     }
 

@@ -1,6 +1,7 @@
 //! A directory page with the cache entries of its objects, held while a READDIR is served.
 
 use std::{
+    hash::Hash as _,
     ops::Range,
     sync::{Arc, OnceLock},
     time::Instant,
@@ -12,6 +13,7 @@ use forebay_vfs::{
     remote::{Page, PageEntry},
 };
 use parking_lot::Mutex;
+use xxhash_rust::xxh3::Xxh3;
 
 use super::{
     CachedFile,
@@ -90,8 +92,11 @@ impl CachedDirPage {
         }
         let (entries, names) = (entries.into_boxed_slice(), names.freeze());
         let (eof, verifier) = (page.eof, page.verifier);
+        let mut content = Xxh3::new();
+        (&entries, &names, eof, last).hash(&mut content);
         let page = Self {
             dir: dir.key().into(),
+            content: content.digest(),
             subdirectories: subdirectories.into(),
             requested_at,
             entries,

@@ -134,7 +134,7 @@ impl CachedSource {
     ) -> Result<bool, SourceError> {
         let dir = self.lookup(user, parent, name).await?;
         if dir.kind() != FileKind::Directory
-            || self.directories.page_now(&dir, 0).is_some_and(|(page, _)| !page.is_empty())
+            || self.directories.page_now(user, &dir, 0).is_some_and(|(page, _)| !page.is_empty())
         {
             return Ok(false);
         }

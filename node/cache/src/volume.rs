@@ -18,7 +18,9 @@ use forebay_vfs::{
     remote::{DirectoryChange, LookupOptions, LookupTarget, OpenPin, SourceCalls as _},
     volume::{
         AccessAndAttributes, Created, EntrySink, FileAt, ListLimits, MaxAge, NameIn, NeedsPin, Object, PinnedFile,
-        Renamed, Volume, WriteDone, caching::CachingVolume, downcast, downcast_arc,
+        Renamed, Volume, WriteDone,
+        caching::{CachingVolume, Stateless},
+        downcast, downcast_arc,
     },
 };
 
@@ -96,6 +98,33 @@ impl UnlinkPlan {
 }
 
 impl CachedVolume {
+    /// What a GETATTR needs, as far as the prefetcher can provide it.
+    #[inline]
+    fn stat_needs(&self) -> Needs {
+        if self.0.policy().has_recent_attributes() { Needs::ATTRIBUTES | Needs::FRESH } else { Needs::ATTRIBUTES }
+    }
+
+    fn open_needs(&self) -> Needs {
+        if self.0.policy().checks_opens { Needs::ACCESS | Needs::DATA | Needs::CHECK } else { Needs::OPEN }
+    }
+
+    /// Checks an object if the operation needs that, and returns the attributes. `None` if the cache decides alone.
+    async fn check(
+        &self,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+        operation: Operation,
+        began: Instant,
+    ) -> Result<Option<FileAttributes>> {
+        if !self.0.attributes.needs_check(file, operation) {
+            return Ok(None);
+        }
+        let checked = self.demand(user, file, Needs::CHECK, pin!(self.0.attributes.check(user, file, began))).await?;
+        // The rest of the call uses the attributes, which no prefetch could have provided.
+        file.marks.add_use(self.stat_needs());
+        Ok(checked)
+    }
+
     /// Serves an operation from the cache if `serve` can, and reports the hit to the prefetcher.
     #[inline]
     fn hit<T>(
@@ -280,26 +309,21 @@ impl Volume for CachedVolume {
     }
 
     fn attributes_now(&self, object: &dyn Object) -> Option<Result<FileAttributes>> {
-        self.hit(None, object, Needs::ATTRIBUTES, |file| self.0.attributes_now(file))
+        self.hit(None, object, self.stat_needs(), |file| self.0.attributes_now(file))
     }
 
     async fn attributes(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<FileAttributes> {
         let file = downcast_arc(object)?;
-        self.demand(user, &file, Needs::ATTRIBUTES, pin!(self.0.attributes(user, &file))).await
+        self.demand(user, &file, self.stat_needs(), pin!(self.0.attributes(user, &file))).await
     }
 
     fn cached_attributes(&self, object: &dyn Object, max_age: MaxAge) -> Option<Result<FileAttributes>> {
-        let file = downcast::<CachedFile>(object);
-        let since = match max_age {
-            MaxAge::Since(began) => began,
-            // The only owner loses no attributes to other nodes' mutations, so it keeps to the current timeout.
-            MaxAge::AttributeTimeout if self.0.context.ownership.owners() > 1 => {
-                Instant::now().checked_sub(self.0.policy().max_timeout(object.kind()))?
-            }
-            MaxAge::Unlimited => return file.map(|file| file.state().last_attributes().cloned()).transpose(),
-            _ => return None,
+        let attributes = |file: &CachedFile| match max_age {
+            MaxAge::Since(began) => self.0.attributes_since(file, began),
+            MaxAge::AttributeTimeout => self.0.attributes.attributes_now(file, Operation::Read),
+            MaxAge::Unlimited => file.state().last_attributes().cloned(),
         };
-        file.map(|file| self.0.attributes_since(file, since)).transpose()
+        downcast(object).map(attributes).transpose()
     }
 
     async fn probe(&self, user: &Credentials, objects: &[ObjectId]) -> Result<Vec<Result<()>>> {
@@ -407,8 +431,13 @@ impl Volume for CachedVolume {
         let dir = downcast_arc(dir)?;
         let lookup = pin!(self.0.lookup_to_open(user, &dir, name));
         let (file, change) = self
-            .on(user, &dir, self.0.prefetcher.demand_name(user, (&dir, name), Needs::OPEN, lookup, |(file, _)| file))
+            .on(
+                user,
+                &dir,
+                self.0.prefetcher.demand_name(user, (&dir, name), self.open_needs(), lookup, |(file, _)| file),
+            )
             .await?;
+        file.marks.add_use(self.stat_needs());
         Ok((file, change))
     }
 
@@ -417,9 +446,11 @@ impl Volume for CachedVolume {
         self.on_open(
             user,
             &file,
-            self.0.prefetcher.demand(user, &file, Needs::OPEN, pin!(self.0.refresh_to_open(user, &file))),
+            self.0.prefetcher.demand(user, &file, self.open_needs(), pin!(self.0.refresh_to_open(user, &file))),
         )
-        .await
+        .await?;
+        file.marks.add_use(self.stat_needs());
+        Ok(())
     }
 
     async fn lookup_to_write(
@@ -440,7 +471,7 @@ impl Volume for CachedVolume {
     }
 
     async fn revalidate_for_stateless_open(&self, user: &Credentials, file: &Arc<dyn Object>) -> Result<()> {
-        self.open_statelessly(user, file, forebay_vfs::volume::caching::Stateless::Nfs3, Instant::now()).await.map(drop)
+        self.open_statelessly(user, file, (Stateless::Nfs3, true), Instant::now()).await.map(drop)
     }
 
     async fn parent(&self, user: &Credentials, dir: &Arc<dyn Object>) -> Result<Option<Arc<dyn Object>>> {

@@ -9,7 +9,7 @@ use metrics::counter;
 /// Why a client's operation waited for the source, for the node that owns the file, or for a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitCause {
-    /// Close-to-open revalidation.
+    /// The check or revalidation of an open.
     Open,
     /// The attribute timeout had expired.
     Expired,

@@ -17,10 +17,10 @@ use anyhow::Context as _;
 use forebay_admin::{
     cache::{Line, PATHS_MAX, Report, Request, Task, Verb},
     cluster_jobs::{ClusterLine, ExtraLine},
-    doctor::diagnose::bytes,
 };
 use forebay_cache::manage::progress::{FAILURES_MAX, Failure, Totals};
 use forebay_telemetry::text::escape;
+use forebay_vfs::units::show_size;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::{
@@ -321,7 +321,7 @@ pub(super) fn send(
 }
 
 fn progress_text(totals: &Totals) -> String {
-    let (done, all) = (bytes(totals.done_bytes as f64), bytes(totals.bytes as f64));
+    let (done, all) = (show_size(totals.done_bytes), show_size(totals.bytes));
     format!("{}/{} files, {done} of {all}", totals.done_files, totals.files)
 }
 

@@ -3,11 +3,11 @@
 use forebay_admin::{
     cache::{Line, Request, Task, Verb},
     cluster_jobs::{ClusterLine, ExtraLine},
-    doctor::diagnose::bytes,
     file_rows::ClusterFile,
 };
 use forebay_cache::manage::{FileRow, progress::Totals};
 use forebay_telemetry::text::escape;
+use forebay_vfs::units::show_size;
 
 use super::{
     cache_client::{Exclude, Files, Scope, check_failures, run_job},
@@ -65,14 +65,14 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
                 print_path(&format!("{path} on node {node}"), &totals)
             }
             ClusterLine::Extra(ExtraLine::Cluster { path, bytes: size, cached_bytes }) if size > 0 => {
-                let (share, size) = (percent(cached_bytes, size), bytes(size as f64));
+                let (share, size) = (percent(cached_bytes, size), show_size(size));
                 println!("{:10} {size:>12} {:25} {share:>6}  {} in the cluster", "", "", escape(&path));
             }
             _ => {}
         }
     })?;
     if arguments.verify.is_some() {
-        eprintln!("{} compared with the source", bytes(report.totals.fetched_bytes as f64));
+        eprintln!("{} compared with the source", show_size(report.totals.fetched_bytes));
     }
     check_failures(&report)
 }
@@ -83,7 +83,7 @@ fn percent(cached: u64, size: u64) -> String {
 }
 
 fn cells([size, ram, nvme]: [u64; 3], share: &str, path: &str) -> String {
-    let [size, ram, nvme] = [size, ram, nvme].map(|count| bytes(count as f64));
+    let [size, ram, nvme] = [size, ram, nvme].map(show_size);
     format!("{size:>12} {ram:>12} {nvme:>12} {share:>6}  {}", escape(path))
 }
 

@@ -8,6 +8,7 @@ use forebay_admin::{
     sizing::{Size, Sizing},
 };
 use forebay_telemetry::text::escape;
+use forebay_vfs::units::show_size;
 
 use super::node::{Node, fetch};
 
@@ -95,10 +96,9 @@ fn render(diagnosis: &Diagnosis) -> String {
 fn render_sizing(sizing: &Sizing) -> String {
     let row = |size: &Size| {
         let today = if size.factor == 1.0 { " (today)" } else { "" };
-        format!("{:>12} {:>4.0} %{today}\n", bytes(size.bytes as f64), size.hit_ratio * 100.0)
+        format!("{:>12} {:>4.0} %{today}\n", show_size(size.bytes), size.hit_ratio * 100.0)
     };
-    let (working_set, rows) =
-        (bytes(sizing.working_set_bytes as f64), sizing.sizes.iter().map(row).collect::<String>());
+    let (working_set, rows) = (show_size(sizing.working_set_bytes), sizing.sizes.iter().map(row).collect::<String>());
     format!("\nThe working set is about {working_set}. Predicted hit ratio by the size of all NVMe stores:\n{rows}")
 }
 
@@ -133,7 +133,7 @@ fn summary(activity: &Activity) -> String {
         bytes(activity.source_read_bytes),
         activity.cores_used,
         activity.cores,
-        bytes(activity.resident_bytes as f64),
+        show_size(activity.resident_bytes),
     )
 }
 

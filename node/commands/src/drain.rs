@@ -6,8 +6,9 @@ use std::{
 };
 
 use anyhow::Context as _;
-use forebay_admin::{Status, Unmoved, doctor::diagnose::bytes};
+use forebay_admin::{Status, Unmoved};
 use forebay_telemetry::text::escape;
+use forebay_vfs::units::show_size;
 
 use super::node::{Node, check_status};
 
@@ -62,7 +63,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     if let Some(Unmoved { reason, bytes: rest }) = unmoved {
         eprintln!(
             "{} were not moved, because {}; the other nodes will fetch them from the source",
-            bytes(rest as f64),
+            show_size(rest),
             escape(&reason)
         );
     }
@@ -108,8 +109,8 @@ fn follow(epoch: Option<u64>, mut poll: impl FnMut() -> Poll) -> anyhow::Result<
                 silence = Duration::ZERO;
                 if let Some(progress) = progress.filter(|it| last.replace(*it) != Some(*it)) {
                     let data = |(percent, total)| match percent {
-                        0 => format!(", moving {}", bytes(total as f64)),
-                        _ => format!(", {percent} % of {} moved", bytes(total as f64)),
+                        0 => format!(", moving {}", show_size(total)),
+                        _ => format!(", {percent} % of {} moved", show_size(total)),
                     };
                     eprintln!("{} clients remaining{}", progress.clients, progress.moved.map(data).unwrap_or_default());
                 }

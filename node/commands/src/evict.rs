@@ -3,8 +3,8 @@
 use forebay_admin::{
     cache::{Task, Verb},
     cluster_jobs::{ClusterLine, ExtraLine},
-    doctor::diagnose::bytes,
 };
+use forebay_vfs::units::show_size;
 
 use super::cache_client::{Files, Scope, check_failures, run_job, vanished_suffix};
 use forebay_telemetry::text::escape;
@@ -32,11 +32,11 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let task = Task { request: arguments.files.request(), ..Task::default() };
     let report = run_job((Verb::Evict, arguments.scope), &arguments.files, &task, |line| {
         if let ClusterLine::Extra(ExtraLine::Node { node, path, totals }) = line {
-            eprintln!("node {node}: {} evicted from {}", bytes(totals.removed_bytes as f64), escape(&path));
+            eprintln!("node {node}: {} evicted from {}", show_size(totals.removed_bytes), escape(&path));
         }
     })?;
     let totals = &report.totals;
-    let (chunks, removed) = (totals.removed_chunks, bytes(totals.removed_bytes as f64));
+    let (chunks, removed) = (totals.removed_chunks, show_size(totals.removed_bytes));
     eprintln!("{} files: {chunks} chunks, {removed} evicted{}", totals.files, vanished_suffix(totals));
     check_failures(&report)
 }

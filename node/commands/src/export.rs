@@ -288,7 +288,7 @@ mod tests {
             ("forebay export set /a nfs://filer/b", "cannot be changed"),
             ("forebay export rm a", "as /data"),
             ("forebay export add /a", "expected /NAME=URL"),
-            ("forebay export add /a=nfs://filer/a,policy=lax", "read-mostly, close-to-open or strict"),
+            ("forebay export add /a=nfs://filer/a,policy=lax", "close-to-open, one-second, read-mostly or strict"),
             ("forebay export add /a=nfs://filer/a,readonly", "Valid names: rw, ro"),
         ] {
             let error = parsed(line).map(drop).unwrap_err();

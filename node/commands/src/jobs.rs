@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use forebay_admin::{
     cache::{PATHS_MAX, Report, Request, Task, Verb},
-    doctor::diagnose::bytes,
     jobs::{
         Job, JobStatus,
         routes::{JobList, JobRequest, PIN_PREFIX},
@@ -14,6 +13,7 @@ use forebay_admin::{
 };
 use forebay_cache::manage::progress::Totals;
 use forebay_telemetry::text::escape;
+use forebay_vfs::units::show_size;
 
 use super::{
     cache_client::{LIST_BYTES_MAX, ProgressDisplay, check_background_size, check_failures},
@@ -171,7 +171,7 @@ pub(super) fn list(node: &Node, json: bool, pins: bool) -> anyhow::Result<()> {
             name.clone(),
             state,
             format!("{}/{}", if pins { totals.pinned_files } else { totals.done_files }, totals.files),
-            bytes(totals.bytes as f64),
+            show_size(totals.bytes),
             totals.failed.to_string(),
             duration(unix_seconds().saturating_sub(status.created)),
             selection(request),
@@ -203,7 +203,7 @@ fn wait(node: &Node, name: &str) -> anyhow::Result<()> {
                 display.progress(Verb::Warm, &totals, name);
                 if parts.iter().all(JobStatus::has_ended) {
                     display.finish();
-                    eprintln!("job {name} has ended: {} files, {}", totals.files, bytes(totals.bytes as f64));
+                    eprintln!("job {name} has ended: {} files, {}", totals.files, show_size(totals.bytes));
                     let failures = parts.into_iter().flat_map(|part| part.failures).collect();
                     return check_failures(&Report { totals, failures, ..Report::default() });
                 }

@@ -10,6 +10,7 @@ use forebay_admin::{
 };
 use forebay_assembly::fleet::FleetStatus;
 use forebay_telemetry::text::escape;
+use forebay_vfs::units::show_size;
 
 use super::{
     doctor::{paragraph_of, require_no_critical},
@@ -71,7 +72,7 @@ fn render_savings(day: &Savings) -> String {
         Some(saved) => format!("{saved} of {} calls", day.client_calls),
         None => format!("no calls (clients made {}, the sources got {})", day.client_calls, day.source_calls),
     };
-    let (time, all) = (duration(day.seconds), bytes(day.client_bytes as f64));
+    let (time, all) = (duration(day.seconds), show_size(day.client_bytes));
     format!(
         "saved    in {time}: {} of {all} (hit ratio {:.0} %), {calls}\n",
         bytes(saved),

@@ -6,6 +6,7 @@ use forebay_admin::{
     doctor::diagnose::bytes,
 };
 use forebay_telemetry::text::escape;
+use forebay_vfs::units::show_size;
 
 use super::cache_client::{Exclude, Files, Scope, check_failures, run_job, vanished_suffix};
 
@@ -56,7 +57,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     }
     let report = run_job((Verb::Warm, arguments.scope), files, &task, print_row)?;
     if *metadata_only {
-        let (totals, size) = (&report.totals, bytes(report.totals.bytes as f64));
+        let (totals, size) = (&report.totals, show_size(report.totals.bytes));
         eprintln!("{} files, {size}, in {} directories; no data was fetched", totals.files, totals.directories);
     } else {
         eprintln!("{}", summary(&report));
@@ -69,14 +70,10 @@ pub(super) fn print_row(line: ClusterLine) {
     match line {
         ClusterLine::Extra(ExtraLine::Estimate { files, bytes: size, cache_bytes }) => {
             let verdict = if size > cache_bytes { "; they do not all fit" } else { "" };
-            eprintln!(
-                "found {files} files, {}, for a cache of {}{verdict}",
-                bytes(size as f64),
-                bytes(cache_bytes as f64)
-            );
+            eprintln!("found {files} files, {}, for a cache of {}{verdict}", show_size(size), show_size(cache_bytes));
         }
         ClusterLine::Extra(ExtraLine::Node { node, path, totals }) if totals.bytes > 0 => {
-            let (size, fetched) = (bytes(totals.bytes as f64), bytes(totals.fetched_bytes as f64));
+            let (size, fetched) = (show_size(totals.bytes), show_size(totals.fetched_bytes));
             eprintln!("node {node}: owns {size} of {}, fetched {fetched}", escape(&path));
         }
         _ => {}
@@ -89,11 +86,11 @@ pub fn summary(report: &Report) -> String {
     let mut text = format!(
         "{} files, {}: {} files ({}) already cached, {} files ({}) fetched in {:.1} s, {}/s{}",
         totals.files,
-        bytes(totals.bytes as f64),
+        show_size(totals.bytes),
         totals.present_files,
-        bytes(totals.present_bytes as f64),
+        show_size(totals.present_bytes),
         totals.fetched_files,
-        bytes(totals.fetched_bytes as f64),
+        show_size(totals.fetched_bytes),
         report.seconds,
         bytes(report.rate),
         vanished_suffix(totals)

@@ -1,7 +1,7 @@
 //! Export options that earlier releases have stored, and that mean something else today.
 
 /// Today's form of an option. `None` if it has no effect.
-pub(crate) fn current_option(option: &str) -> Option<String> {
+pub fn current_option(option: &str) -> Option<String> {
     match option {
         // A node of 0.3.0 would grant write delegations.
         "delegations=on" => Some("delegations=read".into()),

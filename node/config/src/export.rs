@@ -69,6 +69,8 @@ pub struct Server {
 pub struct RemoteSettings {
     /// Cache policy and read-ahead.
     pub cached: CachedOptions,
+    /// The policy's `serve_stale` is not that of its preset.
+    pub states_serve_stale: bool,
     /// Memory for the metadata cache; `None`: a share of the RAM cache.
     pub metadata: Option<u64>,
     /// Bytes of the NVMe store that the export may fill.
@@ -102,6 +104,7 @@ impl Default for RemoteSettings {
     fn default() -> Self {
         Self {
             cached: CachedOptions::default(),
+            states_serve_stale: false,
             metadata: None,
             quota: None,
             connections: None,
@@ -371,6 +374,7 @@ impl ExportSettings {
         }
         self.rule = Rule::parse(&self.given)?;
         let policy = &mut self.remote.cached.policy;
+        policy.checks_opens &= !self.remote.is_sole_writer;
         if is_network && policy.consistency == Consistency::Strict && self.options.delegations != Delegations::Off {
             return Err("policy=strict revalidates on every access, so it requires delegations=off".into());
         }
@@ -412,7 +416,7 @@ impl RemoteSettings {
                     _ => return Err(format!("`{value}`: expected all, positive or none")),
                 }
             }
-            "serve_stale" => policy.serve_stale = units::duration(value)?,
+            "serve_stale" => (policy.serve_stale, self.states_serve_stale) = (units::duration(value)?, true),
             "on_partition" => {
                 policy.on_partition = match value {
                     "serve" => OnPartition::Serve,
@@ -456,9 +460,10 @@ impl RemoteSettings {
 fn preset(value: &str) -> Result<Consistency, String> {
     match value {
         "read-mostly" | "scratch" => Ok(Consistency::Scratch),
+        "one-second" => Ok(Consistency::OneSecond),
         "close-to-open" => Ok(Consistency::CloseToOpen),
         "strict" => Ok(Consistency::Strict),
-        _ => Err(format!("policy=`{value}`: expected read-mostly, close-to-open or strict")),
+        _ => Err(format!("policy=`{value}`: expected close-to-open, one-second, read-mostly or strict")),
     }
 }
 
@@ -650,7 +655,7 @@ mod tests {
             ("/a=nfs://[fd00::2]2050/x", "only :PORT"),
             ("/a=nfs://h/a/../b", "`..`"),
             ("/a=file:///x,policy=strict", "only to NFS sources"),
-            ("/a=nfs://h/x,policy=lax", "read-mostly, close-to-open or strict"),
+            ("/a=nfs://h/x,policy=lax", "close-to-open, one-second, read-mostly or strict"),
             ("/a=nfs://h/x,delegations=some", "off, read or on"),
             ("/a=nfs://h/x,delegations=read,policy=strict", "requires delegations=off"),
             ("/a=nfs://h/x,acregmin=90,acregmax=60", "must not exceed"),

@@ -35,7 +35,7 @@ use forebay_cluster::{
 use forebay_config::{ExportSettings, SourceConfig, refuse_local};
 use forebay_meta::{
     MetadataStore,
-    state::{ExportRecord, NodeId},
+    state::{ExportRecord, Feature, NodeId},
 };
 use forebay_server::{files::Export, server::Server};
 use forebay_sources::local::{LocalOptions, LocalSource};
@@ -336,7 +336,15 @@ impl Exports {
 
     /// Applies pending changes of the export table.
     fn refresh(&self) {
-        let Some(rows) = self.pending_table() else { return };
+        // Read before the table and applied after it, since the finalisation may give exports another policy.
+        let is_finalised = self.metadata.read(|state| state.supports(Feature::ExactOpens));
+        if let Some(rows) = self.pending_table() {
+            self.apply(rows);
+        }
+        self.network.set_finalised(is_finalised);
+    }
+
+    fn apply(&self, rows: Rows) {
         let before = self.active.lock().clone();
         let mut now: BTreeMap<String, ActiveExport> = BTreeMap::new();
         for (name, stored) in &rows {

@@ -7,6 +7,7 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use forebay_cluster::{control::Topic, membership::Cluster, peer_set::PeerSet};
 use forebay_coherence::coherence::Coherence;
+use forebay_config::current_option;
 use forebay_meta::{Command, state::NodeId};
 use forebay_server::server::inspection::{StateKind, StateReport};
 use futures_util::future::join_all;
@@ -38,11 +39,7 @@ impl Exports {
         let mut last_changed = None;
         for (name, record) in &mut rows {
             if record.options.iter().any(|option| option == "delegations=on") {
-                record
-                    .options
-                    .iter_mut()
-                    .filter(|it| *it == "delegations=on")
-                    .for_each(|it| *it = "delegations=read".into());
+                record.options = record.options.iter().filter_map(|option| current_option(option)).collect();
                 tracing::info!(export = name, "write delegations are withdrawn; storing delegations=read");
                 let command = Command::PutExport { name: name.clone(), record: record.clone() };
                 self.metadata.propose(command).await.context("cannot replace delegations=on in the export table")?;

@@ -356,6 +356,10 @@ impl RemoteSource for MeteredSource {
             Query::Root => Box::pin(self.root_behind_referrals(by)).await,
             // The cache shares its fetches itself.
             Query::Read { is_fetch: true, .. } => self.metered_query(by, query).await,
+            // A budget would be charged for each of the requests that share a call.
+            _ if self.inner()?.packs(query) && self.budget.lock().mode() == BudgetMode::None => {
+                self.metered_query(by, query).await
+            }
             _ => {
                 self.shared.share((query.clone(), by.user.clone(), by.purpose), || self.metered_query(by, query)).await
             }

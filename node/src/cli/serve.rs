@@ -57,9 +57,9 @@ Options of all exports (the first choice is the default):
   backup=on|off|visible     write backups to .forebay/ at the source; visible: write none, and do not hide it
 
 Options of cached exports (sizes such as 512MiB; times such as 500ms, 30, 5m, 2h):
-  Revalidation  policy=close-to-open|read-mostly|strict (scratch is an alias of read-mostly), actimeo=TIME,
-                acregmin=TIME, acregmax=TIME, acdirmin=TIME, acdirmax=TIME, lookupcache=all|positive|none,
-                serve_stale=TIME, on_partition=refuse|serve, source_writers=any|none
+  Revalidation  policy=close-to-open|one-second|read-mostly|strict (scratch is an alias of read-mostly),
+                actimeo=TIME, acregmin=TIME, acregmax=TIME, acdirmin=TIME, acdirmax=TIME,
+                lookupcache=all|positive|none, serve_stale=TIME, on_partition=refuse|serve, source_writers=any|none
   Cache         readahead=SIZE, prefetch=on|off, fetch_written=on|off, quota=SIZE, ttl=TIME, metadata=SIZE,
                 atime=on|off
   Source        connections=1..16, slots=1..128, timeout=TIME, mountport=N, source_tls=off|on,

@@ -56,7 +56,9 @@ async fn trace_shows_the_calls_of_all_nodes_and_its_list_warms_their_files() {
     let text = begin_trace(&farm, &["--uid=0", "--save-files", list.to_str().unwrap()]);
     let (json, other_user) = (begin_trace(&farm, &["--json", "--path=/tree/plain"]), begin_trace(&farm, &["--uid=7"]));
     for (node, name) in [(1, &b"plain"[..]), (2, odd)] {
-        let read = [ops::lookup(name), ops::read(Stateid::ANONYMOUS, 1 << 20, 4096)];
+        // The empty READ waits for the file owner, so that the other waits only for data.
+        let read =
+            [ops::lookup(name), ops::read(Stateid::ANONYMOUS, 0, 0), ops::read(Stateid::ANONYMOUS, 1 << 20, 4096)];
         done(&farm.client(node, &format!("reader {node}")).await, ops::at_then("/tree", read)).await;
     }
     let text = end_trace(text);
@@ -64,7 +66,7 @@ async fn trace_shows_the_calls_of_all_nodes_and_its_list_warms_their_files() {
     assert_eq!(end_trace(other_user), "");
     let records: Vec<Value> = end_trace(json).lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert!(records.iter().all(|record| record["path"] == "/tree/plain"), "{records:?}");
-    let read = records.iter().find(|record| record["operation"] == "READ" && record["result"] == "OK").unwrap();
+    let read = records.iter().rfind(|record| record["operation"] == "READ" && record["result"] == "OK").unwrap();
     assert_eq!((&read["waited_for"], &read["offset"], &read["uid"]), (&"data".into(), &(1 << 20).into(), &0.into()));
 
     fs::write(&list, [&b"/elsewhere\0relative\0"[..], &fs::read(&list).unwrap()].concat()).unwrap();

@@ -199,7 +199,7 @@ async fn invalid_export_commands_are_rejected_with_explanation() {
     for (arguments, part) in [
         (&["add", &format!("/all={url},include=/a")][..], "requires discover=on"),
         (&["add", &format!("/tree={url}")], "already exists; use `forebay export set`"),
-        (&["add", &format!("/x={url},policy=lax")], "read-mostly, close-to-open or strict"),
+        (&["add", &format!("/x={url},policy=lax")], "close-to-open, one-second, read-mostly or strict"),
         (&["add", "/x=file:///srv"], "each cluster node would serve a different directory"),
         (&["set", "/nowhere", "ro"], "no such export: /nowhere; exports: /tree"),
         (&["set", "/tree", "readonly"], "Valid names: rw, ro"),

@@ -273,6 +273,11 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
 
     async fn mutate(&self, ctx: &RequestContext, change: Change<'_>) -> Result<Changed, SourceError>;
 
+    /// Whether the source itself lets equal requests of this kind share a call, sooner than by waiting for an earlier one.
+    fn packs(&self, _query: &Query) -> bool {
+        false
+    }
+
     /// The last known health. Sends no request.
     fn health(&self) -> Health;
 

@@ -141,7 +141,7 @@ pub enum MaxAge {
     /// Requested from the source or the file owner since this time. Such attributes are valid for a call that began
     /// then, even if they have expired for later calls.
     Since(Instant),
-    /// Within the maximum attribute timeout, and only in a cluster. Other nodes may have changed the object since.
+    /// Within the attribute timeout, as the data of an open file is.
     AttributeTimeout,
     /// The last attributes that the source returned, however old, unless a mutation has made them uncertain.
     Unlimited,
@@ -186,8 +186,8 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
     /// Cached attributes that satisfy `max_age`, even if they have expired. Never waits.
     fn cached_attributes(&self, object: &dyn Object, max_age: MaxAge) -> Option<Result<FileAttributes>> {
         match max_age {
-            MaxAge::Since(_) | MaxAge::AttributeTimeout => None,
-            MaxAge::Unlimited => self.attributes_now(object),
+            MaxAge::Since(_) => None,
+            MaxAge::AttributeTimeout | MaxAge::Unlimited => self.attributes_now(object),
         }
     }
 

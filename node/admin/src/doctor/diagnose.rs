@@ -3,6 +3,8 @@
 //! A component is reported only while work waits for it, so an idle node has no findings however slow its source is. By
 //! Little's law, total waiting time divided by elapsed time is the average number of waiting requests.
 
+use forebay_vfs::units::show_size;
+
 use super::{
     Activity, Finding, Severity, add_finding, certificates,
     sample::{CacheSample, LinkSample, NfsSample, ProcessSample, Sample, SourceSample},
@@ -12,6 +14,8 @@ use super::{
 const WAITING_MIN: f64 = 0.5;
 /// Minimum RPCs between two samples for a meaningful result.
 const CALLS_MIN: f64 = 10.0;
+/// Minimum checks between two samples for their load on the source to matter.
+const CHECKS_MIN: u64 = 100;
 /// Highest normal round-trip time to a file server on the same network. Cloud file systems take 1 to 3 ms.
 const RTT_HIGH_S: f64 = 0.01;
 /// Queueing time below which slots are never reported as scarce.
@@ -125,6 +129,11 @@ fn check_source(old: &SourceSample, new: &SourceSample, seconds: f64, findings: 
         add_finding(findings, Severity::Warning, "served-stale", why, advice);
     }
     let messages = new.round_trips.saturating_sub(old.round_trips) as f64;
+    let checks = new.checks.since(old.checks);
+    if let Some(remedy) = checks.remedy().filter(|_| checks.all >= CHECKS_MIN && checks.all as f64 > messages / 2.0) {
+        let why = format!("{} exact opens in {export} caused most of the {messages:.0} calls to {url}", checks.all);
+        add_finding(findings, Severity::Info, "exact-opens", why, &format!("Use {remedy}."));
+    }
     let (in_service, queueing) = (new.rtt_s - old.rtt_s, new.queue_s - old.queue_s);
     if messages < CALLS_MIN || (in_service + queueing) / seconds < WAITING_MIN {
         return;
@@ -216,7 +225,7 @@ fn check_store(old: &CacheSample, new: &CacheSample, seconds: f64, findings: &mu
     if waiting >= INSERTS_WAITING || full {
         let why = format!(
             "{waiting:.1} chunks on average are waiting for the NVMe store; {} are queued for writing",
-            bytes(new.queued_bytes as f64)
+            show_size(new.queued_bytes)
         );
         let advice = "The disk writes more slowly than the source delivers. Use a faster disk, or repeat --cache for \
             several. This slows warming, but not clients' reads.";
@@ -260,7 +269,7 @@ fn check_working_set(old: &CacheSample, new: &CacheSample, findings: &mut Vec<Fi
             "only {} of chunk lookups hit the cache, and it is evicting: the working set exceeds the {} of cache, or \
              data is read only once",
             percent(share(ram + nvme)),
-            bytes(capacity as f64)
+            show_size(capacity)
         );
         let advice = match has_store {
             true => "Use a larger --cache, add nodes, or pin important files (`forebay pin`).",
@@ -274,7 +283,7 @@ fn check_working_set(old: &CacheSample, new: &CacheSample, findings: &mut Vec<Fi
              cache",
             percent(share(nvme)),
             percent(share(ram)),
-            bytes(new.ram_capacity as f64)
+            show_size(new.ram_capacity)
         );
         add_finding(findings, Severity::Info, "ram", why, "If clients wait for the disk, raise --ram-cache.");
     }

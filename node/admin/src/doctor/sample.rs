@@ -15,7 +15,7 @@ use forebay_store::QUEUE_BYTES;
 use procfs::process::Process;
 
 use super::certificates::CertificateSample;
-use crate::Admin;
+use crate::{Admin, waits::Checks};
 
 /// One source. Totals are since the node's start.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -39,6 +39,7 @@ pub struct SourceSample {
     pub name_misses: u64,
     /// The export has `policy=read-mostly`.
     pub scratch: bool,
+    pub checks: Checks,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -211,6 +212,7 @@ fn source_sample(source: &NetworkSource) -> SourceSample {
         stale: cached.stale.sum(),
         name_hits: cached.name_hits.sum(),
         name_misses: cached.name_misses.sum(),
+        checks: Checks::of(source),
         scratch: source.cached.policy().consistency == Consistency::Scratch,
     }
 }

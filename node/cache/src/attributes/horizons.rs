@@ -49,7 +49,7 @@ impl Horizon {
 /// When files were last mutated, by file ID. The exports of a node share one, because a mutation through one filehandle
 /// must expire what is cached under the file's other filehandles.
 #[derive(Debug, Default)]
-pub struct FileHorizons {
+pub(crate) struct FileHorizons {
     slots: OnceLock<Box<[Horizon]>>,
     advances: AtomicU64,
 }
@@ -64,15 +64,14 @@ pub(crate) struct Horizons {
     names: Horizon,
     /// The first time after `all`, for permissions.
     permissions: CoarseHorizon,
-    files: OnceLock<Arc<FileHorizons>>,
+    files: Arc<FileHorizons>,
     /// Another export leads to the same objects.
     overlaps: AtomicBool,
 }
 
 impl Horizons {
-    /// Has no effect once a file has expired.
-    pub(crate) fn share(&self, files: &Arc<FileHorizons>) {
-        self.files.get_or_init(|| files.clone());
+    pub(super) fn new(files: Arc<FileHorizons>) -> Self {
+        Self { files, ..Self::default() }
     }
 
     pub(crate) fn set_overlapping(&self, overlaps: bool) {
@@ -91,7 +90,7 @@ impl Horizons {
     pub(super) fn advance(&self, scope: Expiry, to: Instant) {
         match scope {
             Expiry::File(fileid) => {
-                let files = self.files.get_or_init(Arc::default);
+                let files = &self.files;
                 files.slots.get_or_init(|| (0..FILE_SLOTS).map(|_| Horizon::default()).collect())[slot(fileid)]
                     .advance(to);
                 files.advances.fetch_add(1, Ordering::AcqRel);
@@ -106,7 +105,7 @@ impl Horizons {
 
     /// Increases whenever a file expires through any export.
     pub(super) fn file_advances(&self) -> u64 {
-        self.files.get().map_or(0, |files| files.advances.load(Ordering::Acquire))
+        self.files.advances.load(Ordering::Acquire)
     }
 
     /// Whether everything that was requested at this time has expired.
@@ -131,7 +130,7 @@ impl Horizons {
     /// Whether the object may have been mutated under another key since this time.
     #[inline]
     pub(super) fn is_mutated_since(&self, attributes: &FileAttributes, time: Instant) -> bool {
-        let slots = || self.files.get()?.slots.get();
+        let slots = || self.files.slots.get();
         self.may_have_aliases(attributes) && slots().is_some_and(|slots| slots[slot(attributes.fileid)].covers(time))
     }
 }

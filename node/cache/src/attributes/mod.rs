@@ -1,5 +1,6 @@
 //! The attribute cache: one entry for each known object, and the rules by which replies update it.
 
+pub(crate) mod checks;
 mod horizons;
 mod names;
 mod permissions;
@@ -26,7 +27,7 @@ use forebay_vfs::{
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
-pub use self::horizons::FileHorizons;
+pub(crate) use self::horizons::FileHorizons;
 use self::{horizons::Horizons, permissions::Refusals, reports::RecentReports, root::Roots, table::Table};
 use crate::{
     CachedOptions,
@@ -46,6 +47,7 @@ pub(crate) struct AttributeCache {
     roots: Roots,
     pub(crate) horizons: Horizons,
     refusals: Refusals,
+    pub(crate) checks: checks::Checks,
     pub(crate) access_overflow: Arc<AccessOverflow>,
     nonce: AtomicU64,
     /// The mutation sequence number. It increases when a mutation begins or ends, and on invalidations.
@@ -63,15 +65,16 @@ pub(crate) struct AttributeCache {
 
 impl AttributeCache {
     /// `nonce` starts the sequence of tentative version IDs.
-    pub(crate) fn new(context: Arc<Context>, url: &str, nonce: u64) -> Self {
+    pub(crate) fn new(context: Arc<Context>, url: &str, files: Arc<FileHorizons>, nonce: u64) -> Self {
         let options = context.options();
         Self {
             context,
             keys: ObjectKeys::of_source(url),
             table: Table::new(options.objects_max()),
             roots: Roots::default(),
-            horizons: Horizons::default(),
+            horizons: Horizons::new(files),
             refusals: Refusals::default(),
+            checks: checks::Checks::default(),
             access_overflow: AccessOverflow::new(options.access_bytes_max()),
             nonce: AtomicU64::new(nonce),
             mutation_seq: AtomicU64::new(0),

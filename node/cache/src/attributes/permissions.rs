@@ -159,8 +159,8 @@ impl AttributeCache {
         if let Some(mask) = self.access_now(user, file, operation, began) {
             return Ok(mask);
         }
-        // A directory is revalidated far more often than its masks expire, and all users share that request.
-        if file.kind() == FileKind::Directory && self.has_reusable_access(user, file, began) {
+        // An object is revalidated far more often than its masks expire, and all users share that request.
+        if self.has_reusable_access(user, file, began) {
             if self.revalidate(user, file, operation, began).await?.is_stale {
                 return self.stale_access(user, file, operation);
             }
@@ -202,7 +202,7 @@ impl AttributeCache {
         if let Some(mask) = self.access_now(user, file, operation, Instant::now()) {
             return Ok(mask);
         }
-        let open = file.kind() == FileKind::Directory && self.need(&file.state(), operation) == Freshness::Recent;
+        let open = self.need(&file.state(), operation) == Freshness::Recent;
         let (stamp, options) = (self.stamp_request(), LookupOptions { access: true, open, read: 0 });
         let info = self.lookup_attributes(user, LookupTarget::Object(file.id()), options).await;
         let info = info.map_err(|error| self.mark_if_stale(file, error))?;

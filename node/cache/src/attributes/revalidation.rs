@@ -29,15 +29,18 @@ impl AttributeCache {
         let stamp = self.stamp_request();
         let reply = self.lookup_at_source(user, LookupTarget::Object(file.id()), LookupOptions::default()).await;
         let object = reply.and_then(|reply| reply.object).map_err(|error| self.mark_if_stale(file, error))?;
+        if object.attributes.kind != file.kind() {
+            return Err(self.mark_if_stale(file, SourceError::Stale));
+        }
         self.observe_or_confirm(file, &mut file.state(), (&object.attributes, stamp), &object.attributes_from);
         Ok(object.attributes)
     }
 
     /// The cached attributes, if they are valid.
-    pub(crate) fn attributes_now(&self, file: &CachedFile, client: Client) -> Option<FileAttributes> {
+    pub(crate) fn attributes_now(&self, file: &CachedFile, operation: Operation) -> Option<FileAttributes> {
         let now = Instant::now();
         let state = file.state();
-        let fresh = self.is_hit(file, &state, self.stat(client), now);
+        let fresh = self.is_hit(file, &state, operation, now);
         fresh.then(|| self.client_attributes(&state, state.attributes.clone()))
     }
 

@@ -254,8 +254,9 @@ impl DataCache {
         if let Some(at) = settles_at {
             // Whatever is fetched before the version is stable would be fetched again.
             tokio::time::sleep_until(at.into()).await;
-            let open = (Operation::Open { is_whole: false }, Freshness::Open);
-            Box::pin(self.attributes.request(user, file, open, Instant::now())).await?;
+            let exact = (Operation::Write, Freshness::Open);
+            self.attributes
+                .unless_outage(Box::pin(self.attributes.request(user, file, exact, Instant::now())).await)?;
         }
         let validated = self.attributes.revalidate(user, file, Operation::Read, Instant::now()).await?;
         let version_id = self.usable_version_id(file, &validated);

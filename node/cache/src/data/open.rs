@@ -72,6 +72,47 @@ impl DataCache {
         self.context.share((Miss::Open, file.key(), user), serve).await
     }
 
+    /// As [`DataCache::revalidate_for_open`], with a [check](crate::attributes::checks).
+    pub(crate) async fn check_for_open(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+        began: Instant,
+    ) -> Result<(), SourceError> {
+        let (check, fill) = (self.attributes.check(user, file, began), self.revalidate_for_open(user, file, began));
+        if !self.needs_piggyback(user, file, began) {
+            check.await?;
+            return self.complete_open(user, file, began).await;
+        }
+        if self.context.ownership.is_owner(file.cluster_key()) {
+            // Its request is a check, unless another call's has made it needless.
+            fill.await?;
+            return check.await.map(drop);
+        }
+        tokio::try_join!(fill, check).map(drop)
+    }
+
+    /// Fetches what an OPEN that `began` then still lacks after its check.
+    pub(crate) async fn complete_open(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+        began: Instant,
+    ) -> Result<(), SourceError> {
+        let is_checked = file.state().is_valid_for_call(began);
+        if is_checked && !self.needs_piggyback(user, file, began) {
+            return Ok(());
+        }
+        self.revalidate_for_open(user, file, began).await
+    }
+
+    /// With a grant, a READ gets the data from the file owner, which would revalidate it for a piggyback.
+    fn needs_piggyback(&self, user: &Credentials, file: &CachedFile, now: Instant) -> bool {
+        let state = file.state();
+        self.attributes.cached_access(user, file, &state, now).is_none()
+            || self.piggyback_len(file, &state) > 0 && !(state.grant != 0 && self.attributes.is_coherent(file, &state))
+    }
+
     /// Revalidates the attributes for an OPEN that `began` then, with the request that would otherwise confirm it.
     pub(crate) async fn revalidate_exactly_for_open(
         &self,

@@ -16,7 +16,7 @@ use crate::{
     context::Miss,
     file::{CachedFile, CoarseTime, Found, Freshness, RequestStamp, digest},
     freshness::{self, Operation},
-    policy::LookupCache,
+    policy::{Consistency, LookupCache},
 };
 
 const NO_ACCESS: SourceError = SourceError::Errno(libc::EACCES);
@@ -130,7 +130,7 @@ impl DirectoryCache {
         {
             return Ok(child);
         }
-        self.request_at_source(user, (dir, name), 0).await.map(|(file, _)| file)
+        self.request_at_source(user, (dir, name), self.name_options(0)).await.map(|(file, _)| file)
     }
 
     /// Resolves a name for an OPEN for writing, and returns the file and the directory's change attribute.
@@ -149,18 +149,18 @@ impl DirectoryCache {
             }
             _ => 0,
         };
-        self.request_at_source(user, (dir, name), read).await
+        self.request_at_source(user, (dir, name), self.name_options(read)).await
     }
 
-    async fn request_at_source(
+    pub(super) async fn request_at_source(
         &self,
         user: &Credentials,
         (dir, name): (&Arc<CachedFile>, &[u8]),
-        read: u32,
+        options: LookupOptions,
     ) -> Result<(Arc<CachedFile>, u64), SourceError> {
         let (stamp, target) =
             (self.attributes.stamp_request(), LookupTarget::Name(dir.id(), Bytes::copy_from_slice(name)));
-        match self.attributes.lookup_at_source(user, target, self.name_options(read)).await {
+        match self.attributes.lookup_at_source(user, target, options).await {
             Ok(reply) => self.cache_lookup(user, dir, name, &reply, stamp).await,
             Err(error) => Err(self.attributes.mark_if_stale(dir, error)),
         }
@@ -263,9 +263,9 @@ impl DirectoryCache {
     ) -> Result<Arc<CachedFile>, SourceError> {
         let (result, operation) = match self.cached_name(dir, name) {
             CachedName::Positive(file) => (Ok(file), self.stat()),
-            CachedName::Negative => (Err(NO_ENTRY), self.missing()),
+            CachedName::Negative if self.is_missing_for(user, dir, name) => (Err(NO_ENTRY), self.missing()),
             CachedName::Uncached if self.is_unlisted(user, dir, name) => (Err(NO_ENTRY), self.missing()),
-            CachedName::Uncached => return Err(SourceError::Unavailable),
+            CachedName::Uncached | CachedName::Negative => return Err(SourceError::Unavailable),
         };
         if !dir.state().may_search(digest(user), CoarseTime::NEVER) {
             return Err(SourceError::Unavailable);
@@ -294,7 +294,7 @@ impl DirectoryCache {
                 if let Some(version_id) = current {
                     self.set_name_if(dir, name, Some(file.key()), stamp, version_id);
                 }
-                if current.is_some() && object.access.is_some() {
+                if current.is_some() && matches!(object.attributes_from, AttributeSource::Source) {
                     // A successful lookup proves search permission.
                     self.record_search(user, dir);
                 }
@@ -303,7 +303,9 @@ impl DirectoryCache {
             Err(NO_ENTRY) if dir.state().gone => Err(SourceError::Stale),
             Err(NO_ENTRY) => {
                 if let Some(version_id) = current {
-                    self.set_name_if(dir, name, None, stamp, version_id);
+                    if self.set_name_if(dir, name, None, stamp, version_id) && self.keeps_denials() {
+                        dir.state().set_denied(name, digest(user));
+                    }
                     self.record_search(user, dir);
                 }
                 Err(NO_ENTRY)
@@ -324,15 +326,28 @@ impl DirectoryCache {
         self.attributes.observe_or_confirm(dir, &mut state, (attributes, stamp), origin).then_some(state.version_id())
     }
 
-    /// Caches a dentry unless the directory has changed since the request. A negative one that the policy does not
-    /// serve is still needed in an outage.
-    fn set_name_if(&self, dir: &CachedFile, name: &[u8], key: Option<u128>, stamp: RequestStamp, version_id: u64) {
+    /// Whether a negative dentry counts only for the users to whom the source has denied the name.
+    pub(super) fn keeps_denials(&self) -> bool {
+        self.context.policy().consistency != Consistency::Scratch
+    }
+
+    /// Caches a dentry unless the directory has changed since the request, and returns whether it did. A negative one that
+    /// the policy does not serve is still needed in an outage.
+    fn set_name_if(
+        &self,
+        dir: &CachedFile,
+        name: &[u8],
+        key: Option<u128>,
+        stamp: RequestStamp,
+        version_id: u64,
+    ) -> bool {
         self.attributes.make_room_for_names(dir);
         let mut state = dir.state();
-        if state.changing > 0 || state.epoch > stamp.epoch || state.version_id() != version_id {
-            return;
+        let is_current = state.changing == 0 && state.epoch <= stamp.epoch && state.version_id() == version_id;
+        if is_current {
+            state.set_name(name, key);
         }
-        state.set_name(name, key);
+        is_current
     }
 
     /// Records that a lookup has proved the user's search permission. It proves no other permission.

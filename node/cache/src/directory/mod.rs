@@ -1,5 +1,6 @@
 //! READDIR. The source's pages are cached, and served while the directory and the attributes of its entries are valid.
 
+mod checks;
 mod lookup;
 mod open;
 mod speculation;
@@ -26,10 +27,11 @@ use crate::{
     attributes::AttributeCache,
     context::Context,
     data::DataCache,
-    dir_page::{self, CachedDirPage, Listing, Pages, ValidationStamp},
+    dir_page::{CachedDirPage, Listing, ValidationStamp},
     file::{CachedFile, FileState, Freshness, RequestStamp, digest},
     for_client,
     freshness::{self, Operation},
+    pages::Pages,
     policy::{Consistency, LookupCache, version_of},
     resolved::{ResolvedEntry, ResolvedPage},
     single_flight::SingleFlight,
@@ -120,13 +122,13 @@ pub(crate) struct DirectoryCache {
     pub(crate) pages: Arc<Pages>,
     /// Opens in flight, by directory and name.
     opening: SingleFlight<(u128, Bytes), ()>,
-    /// Directory pages that are being fetched or revalidated, by directory and cookie.
-    listing: SingleFlight<(u128, u64), ()>,
+    /// Directory pages that are being fetched or revalidated, by directory, cookie and user.
+    listing: SingleFlight<(u128, u64, u64), ()>,
 }
 
 impl DirectoryCache {
     pub(crate) fn new(context: Arc<Context>, attributes: Arc<AttributeCache>, data: Arc<DataCache>) -> Self {
-        let pages = Arc::new(dir_page::new_pages(context.options().page_bytes_max()));
+        let pages = Arc::new(Pages::new(context.options().page_bytes_max()));
         let (opening, listing) = (SingleFlight::default(), SingleFlight::default());
         Self { client: Client::Reader, context, attributes, data, pages, opening, listing }
     }
@@ -161,10 +163,9 @@ impl DirectoryCache {
 
     /// What a user of this client counts as in a listing over NFSv3.
     pub(crate) fn nfs3_reader<'a>(&self, user: &'a Credentials) -> Reader<'a> {
-        let may_modify = self.context.rank(self.client) == Client::Writer;
-        match freshness::listing_need(&self.context.policy(), may_modify) {
-            Freshness::Timeout => Reader::Client,
-            _ => Reader::Nfs3(user),
+        match (self.context.policy().consistency, self.context.rank(self.client)) {
+            (Consistency::Scratch, Client::Writer) => Reader::Nfs3(user),
+            _ => Reader::Client,
         }
     }
 
@@ -184,10 +185,9 @@ impl DirectoryCache {
         if !access.read {
             return Err(SourceError::Errno(libc::EACCES));
         }
-        // The source returns only names to a user without search permission, so such a page is not cached for others.
-        let is_shareable = access.execute;
+        let who = digest(user);
         if self.attributes.revalidate(user, dir, self.stat(), began).await?.is_stale {
-            return self.list_stale(dir, request, is_shareable, sink);
+            return self.list_stale((who, dir), request, sink);
         }
         let ListRequest { cookie, limits: ListLimits { entries: max, bytes }, reader } = request;
         let want_files = reader.is_some();
@@ -195,11 +195,10 @@ impl DirectoryCache {
         let likely = (bytes / ENTRY_BYTES).max(REVALIDATE_MAX);
         let (mut cookie, mut taken) = (cookie, 0);
         let (mut has_vanished, mut outdated) = (false, None);
-        let mut waits =
-            if is_shareable && self.context.policy().consistency != Consistency::Strict { WAITS_MAX } else { 0 };
+        let mut waits = if self.context.policy().consistency != Consistency::Strict { WAITS_MAX } else { 0 };
         loop {
             let limit = likely.min(max - taken).max(1);
-            let mut cached = if is_shareable { self.part_now(dir, cookie, limit, (self.stat(), began)) } else { None };
+            let mut cached = self.part_now((who, dir), cookie, limit, (self.stat(), began));
             let invalid = match (&cached, reader) {
                 (Some((resolved, _)), Some(reader)) => self.invalid_entries(resolved, reader, began),
                 _ => InvalidEntries::default(),
@@ -217,7 +216,7 @@ impl DirectoryCache {
             let (needs_request, mut leader) = (if was_cached { !invalid.targets.is_empty() } else { taken == 0 }, None);
             if needs_request && waits > 0 {
                 let flight;
-                (flight, leader) = self.listing.join((dir.key(), cookie));
+                (flight, leader) = self.listing.join((dir.key(), cookie, who));
                 if leader.is_none() {
                     // The result is not shared: each caller checks the cached page against its own start time.
                     let _ = tokio::time::timeout(FOLLOWER_WAIT, flight).await;
@@ -232,15 +231,13 @@ impl DirectoryCache {
                 }
                 // One page from the source is enough for one call.
                 None if taken > 0 => return Ok(false),
-                None => {
-                    match self.fetch_page(&for_client(user), dir, (cookie, bytes), is_shareable, want_files).await {
-                        Err(SourceError::Stale) if let Some(page) = outdated => {
-                            return self.list_removed(&page, want_files, sink);
-                        }
-                        Err(SourceError::Unavailable) => return self.list_stale(dir, request, is_shareable, sink),
-                        fetched => fetched?,
+                None => match self.fetch_page(&for_client(user), dir, (cookie, bytes), want_files).await {
+                    Err(SourceError::Stale) if let Some(page) = outdated => {
+                        return self.list_removed(&page, want_files, sink);
                     }
-                }
+                    Err(SourceError::Unavailable) => return self.list_stale((who, dir), request, sink),
+                    fetched => fetched?,
+                },
             };
             let fresh = if was_cached {
                 self.fetch_attributes(&for_client(user), &invalid).await
@@ -263,14 +260,14 @@ impl DirectoryCache {
                     false => EntryValidity::Unchecked { is_fresh, fresh: &fresh },
                 };
                 if taken == max || self.list_entry(entry, want_files, validity, sink).is_break() {
-                    self.cache_rest(dir, (version_id.filter(|_| is_shareable), cookie), &resolved, index);
+                    self.cache_rest((who, dir), (version_id, cookie), &resolved, index);
                     return Ok(false);
                 }
                 taken += 1;
                 cookie = next;
             }
             match resolved.rest() {
-                Some(index) => self.cache_rest(dir, (version_id.filter(|_| is_shareable), cookie), &resolved, index),
+                Some(index) => self.cache_rest((who, dir), (version_id, cookie), &resolved, index),
                 None if resolved.page.eof => return Ok(true),
                 // The page may end with silly-rename entries, which are hidden.
                 None => cookie = resolved.page.last,
@@ -281,15 +278,14 @@ impl DirectoryCache {
     /// Lists a cached page while the source is unreachable, if the policy allows it.
     fn list_stale(
         &self,
-        dir: &CachedFile,
+        (who, dir): (u64, &CachedFile),
         ListRequest { mut cookie, limits, reader }: ListRequest<'_>,
-        is_shareable: bool,
         sink: EntrySink<'_>,
     ) -> Result<bool, SourceError> {
         self.attributes.or_stale(dir, self.stat(), SourceError::Unavailable)?;
         let version_id = dir.state().version_id();
         loop {
-            let part = self.pages.get(&(dir.key(), version_id, cookie)).filter(|_| is_shareable);
+            let part = self.pages.get((dir.key(), version_id, cookie), who);
             let resolve = |key: Result<u128, _>| {
                 key.map_or_else(|error| Some(Err(error)), |key| self.attributes.table.peek(key).map(Ok))
             };
@@ -299,13 +295,13 @@ impl DirectoryCache {
             for entry in page.entries() {
                 let (index, next) = (entry.index, entry.cookie);
                 if self.list_entry(entry, reader.is_some(), EntryValidity::Stale, sink).is_break() {
-                    self.cache_rest(dir, (Some(version_id), last), &page, index);
+                    self.cache_rest((who, dir), (Some(version_id), last), &page, index);
                     return Ok(false);
                 }
                 last = next;
             }
             match page.rest() {
-                Some(index) => self.cache_rest(dir, (Some(version_id), last), &page, index),
+                Some(index) => self.cache_rest((who, dir), (Some(version_id), last), &page, index),
                 None if page.page.eof => return Ok(true),
                 // The page has only hidden entries.
                 None if last == cookie => {
@@ -330,9 +326,15 @@ impl DirectoryCache {
     }
 
     /// Caches the rest of a page under the cookie at which the next call or iteration continues.
-    fn cache_rest(&self, dir: &CachedFile, at: (Option<u64>, u64), resolved: &ResolvedPage, index: usize) {
+    fn cache_rest(
+        &self,
+        (who, dir): (u64, &CachedFile),
+        at: (Option<u64>, u64),
+        resolved: &ResolvedPage,
+        index: usize,
+    ) {
         if let (Some(version_id), cookie) = at {
-            self.pages.insert((dir.key(), version_id, cookie), resolved.part_from(index));
+            self.pages.insert((dir.key(), version_id, cookie), who, resolved.part_from(index));
         }
     }
 
@@ -351,12 +353,9 @@ impl DirectoryCache {
                 .filter(|(_, file)| self.context.ownership.is_owner(file.cluster_key()))
                 .all(|(_, file)| self.attributes.verdict(file, &file.state(), Operation::Read, now).is_hit())
         };
-        match self.page_now(dir, cookie).filter(|page| !refetch && is_current(page)) {
+        match self.page_now(user, dir, cookie).filter(|page| !refetch && is_current(page)) {
             Some((resolved, _)) => Ok(resolved),
-            None => {
-                let is_shareable = self.attributes.access(user, dir, self.stat(), Instant::now()).await?.execute;
-                Ok(self.fetch_page(&for_client(user), dir, (cookie, PAGE_BYTES), is_shareable, false).await?.page)
-            }
+            None => Ok(self.fetch_page(&for_client(user), dir, (cookie, PAGE_BYTES), false).await?.page),
         }
     }
 
@@ -366,24 +365,23 @@ impl DirectoryCache {
         user: &Credentials,
         dir: &Arc<CachedFile>,
         (cookie, bytes): (u64, usize),
-        is_shareable: bool,
     ) -> Result<FetchedPage, SourceError> {
         let cached = || {
-            let (page, version_id) = self.page_now(dir, cookie).filter(|_| is_shareable)?;
+            let (page, version_id) = self.page_now(user, dir, cookie)?;
             Some(FetchedPage { page, version_id: Some(version_id), is_fresh: false })
         };
         if let Some(page) = cached() {
             return Ok(page);
         }
-        let may_share = is_shareable && self.context.policy().caches_attributes();
-        let joined = may_share.then(|| self.listing.join((dir.key(), cookie)));
+        let may_share = self.context.policy().caches_attributes();
+        let joined = may_share.then(|| self.listing.join((dir.key(), cookie, digest(user))));
         if let Some((flight, None)) = &joined {
             let _ = tokio::time::timeout(FOLLOWER_WAIT, flight.clone()).await;
             if let Some(page) = cached() {
                 return Ok(page);
             }
         }
-        self.fetch_page(&for_client(user), dir, (cookie, bytes), is_shareable, false).await
+        self.fetch_page(&for_client(user), dir, (cookie, bytes), false).await
     }
 
     /// Fetches current attributes from the file owners. `None` if one of the objects has vanished.
@@ -432,7 +430,7 @@ impl DirectoryCache {
             } else {
                 invalid.indices.push(index);
                 invalid.targets.push(LookupTarget::Object(file.id()));
-                invalid.is_open |= need == Freshness::Recent;
+                invalid.is_open |= need != Freshness::Timeout;
             }
         }
         if let Some(stamp) = stamp.filter(|_| invalid.indices.is_empty()) {
@@ -447,8 +445,9 @@ impl DirectoryCache {
             (Reader::Nfs3(user), FileKind::Regular) => {
                 Operation::StatelessListing { may_modify: self.attributes.may_modify(user, file, state, now) }
             }
+            (Reader::Prefetcher, _) => Operation::Read,
             // The listing itself shows that a link exists.
-            (Reader::Prefetcher, _) | (_, FileKind::Symlink) => Operation::Read,
+            (_, FileKind::Symlink) if !self.context.policy().has_recent_attributes() => Operation::Read,
             _ => self.stat(),
         }
     }
@@ -467,19 +466,19 @@ impl DirectoryCache {
 
     /// Evicts the pages of these directories.
     pub(crate) fn evict_pages(&self, dirs: &std::collections::HashSet<u128>) {
-        self.pages.retain(|(dir, _, _), _| !dirs.contains(dir));
+        self.pages.evict(|dir| dirs.contains(&dir));
     }
 
-    /// A cached page and the directory's version ID, if the directory is valid and the page's objects are cached.
+    /// A user's cached page and the directory's version ID, if the directory is valid and the page's objects are cached.
     /// Their attributes may need revalidation.
-    pub(crate) fn page_now(&self, dir: &CachedFile, cookie: u64) -> Option<(ResolvedPage, u64)> {
-        self.part_now(dir, cookie, usize::MAX, (Operation::Read, Instant::now()))
+    pub(crate) fn page_now(&self, user: &Credentials, dir: &CachedFile, cookie: u64) -> Option<(ResolvedPage, u64)> {
+        self.part_now((digest(user), dir), cookie, usize::MAX, (Operation::Read, Instant::now()))
     }
 
     /// As [`DirectoryCache::page_now`], for the first `limit` entries and an operation that began at `now`.
     fn part_now(
         &self,
-        dir: &CachedFile,
+        (who, dir): (u64, &CachedFile),
         cookie: u64,
         limit: usize,
         (operation, now): (Operation, Instant),
@@ -491,7 +490,7 @@ impl DirectoryCache {
             }
             state.version_id()
         };
-        let part = self.pages.get(&(dir.key(), version_id, cookie))?;
+        let part = self.pages.get((dir.key(), version_id, cookie), who)?;
         let is_recent = part.page.age(now) < self.context.policy().acregmin
             && !self.attributes.horizons.covers_all(part.page.requested_at);
         let resolved = part.resolve(limit, |key| match key {
@@ -501,14 +500,12 @@ impl DirectoryCache {
         Some((resolved, version_id))
     }
 
-    /// Fetches a page and caches its objects. With `is_shareable`, the page is cached for all users. With
-    /// `needs_fresh`, the attributes of its entries must be current.
+    /// Fetches and caches a page and its objects. With `needs_fresh`, the attributes of its entries must be current.
     pub(crate) async fn fetch_page(
         &self,
         ctx: &RequestContext,
         dir: &Arc<CachedFile>,
         (cookie, bytes): (u64, usize),
-        is_shareable: bool,
         needs_fresh: bool,
     ) -> Result<FetchedPage, SourceError> {
         self.context.counters.page_misses.increment((ctx.purpose == Purpose::Client).into());
@@ -548,8 +545,8 @@ impl DirectoryCache {
             }
             let current =
                 is_granted || self.attributes.observe(dir, &mut state, (&page.directory, stamp), &page.directory_from);
-            // A page from another node's cache may be another user's listing.
-            let is_complete = current && page.fresh && is_shareable && state.changing == 0 && state.version.is_stable();
+            // A node of 0.3.0 may have passed on another user's listing.
+            let is_complete = current && page.fresh && state.changing == 0 && state.version.is_stable();
             if is_complete && self.context.policy().lookupcache == LookupCache::All {
                 state.add_listed_page(digest(&ctx.user), cookie, &page);
             }
@@ -558,8 +555,8 @@ impl DirectoryCache {
         self.attributes.make_room_for_names(dir);
         let is_fresh = page.fresh;
         let page = self.resolve_page(dir, cookie, page, stamp, current);
-        if let Some(version_id) = current.filter(|_| is_shareable) {
-            self.pages.insert((dir.key(), version_id, cookie), page.part_from(0));
+        if let Some(version_id) = current {
+            self.pages.insert((dir.key(), version_id, cookie), digest(&ctx.user), page.part_from(0));
         }
         Ok(FetchedPage { page, version_id: current, is_fresh })
     }

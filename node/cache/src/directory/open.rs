@@ -13,7 +13,10 @@ use crate::{
 };
 
 /// A file, and the change attribute of its directory.
-type Opened = Result<(Arc<CachedFile>, u64), SourceError>;
+pub(super) type Opened = Result<(Arc<CachedFile>, u64), SourceError>;
+
+/// The bytes to request of a file that is not cached. Most files are small, and the source sends no more than exists.
+pub(super) const UNKNOWN_SIZE: u32 = 32 << 10;
 
 impl DirectoryCache {
     /// One round trip fetches the attributes of the directory and the file, the user's access mask and the data of a
@@ -124,9 +127,7 @@ impl DirectoryCache {
         let (lookup, refreshed) = match cached.as_ref().filter(is_separate) {
             None if has_peers => (self.lookup_for_open(user, dir, name, 0).await, None),
             None => {
-                // The size of an uncached file is unknown. Most files are small, and the source sends no more than
-                // exists.
-                let read = cached.as_ref().map_or(32 << 10, |file| self.data.piggyback_len(file, &file.state()));
+                let read = cached.as_ref().map_or(UNKNOWN_SIZE, |file| self.data.piggyback_len(file, &file.state()));
                 (self.lookup_for_open(user, dir, name, read).await, None)
             }
             // Query both file owners concurrently, and skip whatever is still valid.

@@ -47,28 +47,32 @@ impl DirectoryCache {
         page.files().filter(is_revalidated).count() >= relisting_cost(page.len()).max(self.context.ownership.owners())
     }
 
-    /// The first page of the directory's cached version, without validation.
+    /// Some user's first page of the directory's cached version, without validation.
     pub(crate) fn first_page(&self, dir: &CachedFile) -> Option<Arc<CachedDirPage>> {
         let version_id = dir.state().version_id();
-        self.pages.peek(&(dir.key(), version_id, 0)).map(|part| part.page)
+        self.pages.latest((dir.key(), version_id, 0)).map(|part| part.page)
     }
 
     /// Whether the first page and the attributes of its entries are within their timeouts.
-    pub(crate) fn has_listing(&self, dir: &CachedFile) -> bool {
-        self.page_now(dir, 0)
+    pub(crate) fn has_listing(&self, user: &Credentials, dir: &CachedFile) -> bool {
+        self.page_now(user, dir, 0)
             .is_some_and(|(page, _)| self.invalid_entries(&page, Reader::Prefetcher, Instant::now()).targets.is_empty())
     }
 
-    /// The subdirectories in the first page whose attributes a READDIR `at` that time would have to revalidate.
-    pub(crate) fn aged_subdirectories(&self, dir: &CachedFile, at: Instant) -> Vec<Key> {
+    /// The entries of the first page whose attributes a READDIR `at` that time would have to revalidate.
+    pub(crate) fn aged_entries(&self, dir: &CachedFile, at: Instant) -> Vec<Key> {
         let is_aged = |file: Arc<CachedFile>| !self.attributes.verdict(&file, &file.state(), self.stat(), at).is_hit();
-        let page = self.first_page(dir);
-        let keys = page.iter().flat_map(|page| &page.subdirectories).copied();
-        keys.filter(|key| self.attributes.table.peek((*key).into()).is_some_and(is_aged)).collect()
+        let Some(page) = self.first_page(dir) else { return Vec::new() };
+        let mut keys = match self.context.policy().has_recent_attributes() {
+            false => page.subdirectories.to_vec(),
+            true => (0..page.len()).filter_map(|index| page.key(index).ok().map(Key::from)).collect(),
+        };
+        keys.retain(|key| self.attributes.table.peek((*key).into()).is_some_and(is_aged));
+        keys
     }
 
     pub(crate) fn listing_in_flight(&self, dir: &CachedFile) -> Option<Flight<()>> {
-        self.listing.get(&(dir.key(), 0))
+        self.listing.within((dir.key(), 0, 0)..=(dir.key(), 0, u64::MAX)).pop().map(|(_, flight)| flight)
     }
 
     /// Caches the page after `cookie` for a user who may list and search the directory, unless the cache satisfies
@@ -81,14 +85,14 @@ impl DirectoryCache {
         needs: Needs,
         may_send: impl FnOnce() -> bool,
     ) -> Result<Option<u64>, SourceError> {
-        let (flight, leader) = self.listing.join((dir.key(), cookie));
+        let (flight, leader) = self.listing.join((dir.key(), cookie, digest(&ctx.user)));
         if leader.is_none() {
             let _ = flight.await;
             return Ok(None);
         }
         // Only the source's reply to this user is the user's own listing. The first request goes to the directory's
         // owner nevertheless, because other nodes may run the same job.
-        let cached = self.page_now(dir, cookie).map(|(page, _)| page);
+        let cached = self.page_now(&ctx.user, dir, cookie).map(|(page, _)| page);
         let lacks_names = needs.has(Needs::ALL_NAMES) && !dir.state().has_all_names(digest(&ctx.user));
         let needs_own = needs.has(Needs::FRESH) || lacks_names && cached.is_some();
         let cached = cached.filter(|_| !needs_own);
@@ -110,8 +114,7 @@ impl DirectoryCache {
         let (invalid, page) = match cached {
             Some((invalid, page)) if !self.is_worth_relisting(&page, &invalid) => (invalid, page),
             cached => {
-                let page =
-                    self.fetch_page(ctx, dir, (cookie, PAGE_BYTES), true, needs_own || cached.is_some()).await?.page;
+                let page = self.fetch_page(ctx, dir, (cookie, PAGE_BYTES), needs_own || cached.is_some()).await?.page;
                 (invalid_entries(&page), page)
             }
         };
@@ -126,9 +129,16 @@ impl DirectoryCache {
     pub(crate) fn resolve_name(&self, user: &Credentials, dir: &CachedFile, name: &[u8]) -> CachedName {
         match self.cached_name(dir, name) {
             CachedName::Uncached if self.is_unlisted(user, dir, name) => CachedName::Negative,
+            CachedName::Negative if !self.is_missing_for(user, dir, name) => CachedName::Uncached,
             CachedName::Positive(file) if !self.is_name_current(&file) => CachedName::Uncached,
             cached => cached,
         }
+    }
+
+    /// Whether a negative dentry counts for this user.
+    pub(super) fn is_missing_for(&self, user: &Credentials, dir: &CachedFile, name: &[u8]) -> bool {
+        let is_denied = || dir.state().is_denied(name, digest(user));
+        !self.keeps_denials() || is_denied() || self.is_unlisted(user, dir, name)
     }
 
     pub(super) fn is_unlisted(&self, user: &Credentials, dir: &CachedFile, name: &[u8]) -> bool {
@@ -136,7 +146,7 @@ impl DirectoryCache {
             return false;
         }
         let state = dir.state();
-        state.name(name).is_none() && state.excludes_name(digest(user), name)
+        state.name(name).flatten().is_none() && state.excludes_name(digest(user), name)
     }
 
     /// Caches the dentries for names with one request. Returns whether any of them exists.

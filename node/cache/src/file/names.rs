@@ -16,6 +16,11 @@ pub(crate) struct Found {
     pub(crate) requested_at: Instant,
 }
 
+/// The dentry that records a denial. No name contains a slash.
+fn denial(name: &[u8], user: u64) -> Vec<u8> {
+    [name, b"/", &user.to_ne_bytes()].concat()
+}
+
 impl FileState {
     /// The key that a name in this directory resolves to: `None` if it is not cached, `Some(None)` for a negative
     /// dentry.
@@ -27,6 +32,15 @@ impl FileState {
         if let Some(dentries) = self.dentries() {
             dentries.set(name, target);
         }
+    }
+
+    /// Records that the source has denied a name to the user with this digest.
+    pub(crate) fn set_denied(&mut self, name: &[u8], user: u64) {
+        self.set_name(&denial(name, user), None);
+    }
+
+    pub(crate) fn is_denied(&self, name: &[u8], user: u64) -> bool {
+        self.name(&denial(name, user)).is_some()
     }
 
     /// Drops the dentries that a mutation of `name` may have changed, if the source ignores case or normalises Unicode.

@@ -4,10 +4,11 @@ use super::*;
 use crate::file::{CachedFile, FileIdentity, ReplyOrigin, RequestStamp};
 
 const MANUAL: &str = include_str!("../../../../docs/consistency.md");
-const HEADER: &str = "| Call | `close-to-open` (default) | `read-mostly` | `read-mostly,ro` | Source down |";
+const HEADER: &str = "| Call | `close-to-open` (default) | `one-second` | `read-mostly` | `read-mostly,ro` |";
 const CURRENT: Standing = Standing { is_coherent: true, is_expired: false, is_quiet: true, is_source_down: false };
 const LARGE: u64 = SMALL_FILE_MAX + 1;
 
+/// One of the calls that a row of the manual's table stands for.
 #[derive(Clone, Copy)]
 struct Row {
     label: &'static str,
@@ -15,66 +16,47 @@ struct Row {
     kind: FileKind,
     size: u64,
     is_quiet: bool,
-    lookupcache: LookupCache,
 }
 
 fn rows() -> Vec<Row> {
-    let file = |label, size, operation| Row {
-        label,
-        operation,
-        kind: FileKind::Regular,
-        size,
-        is_quiet: true,
-        lookupcache: LookupCache::All,
-    };
+    use Operation::*;
+    let file = |label, size, operation| Row { label, operation, kind: FileKind::Regular, size, is_quiet: true };
     let directory = |label, operation| Row { kind: FileKind::Directory, ..file(label, LARGE, operation) };
+    let link = |label, operation| Row { kind: FileKind::Symlink, ..file(label, 1, operation) };
+    let (small, other) = ("Open of a small, wholly cached file", "Any other open of a file");
+    let names = "Names and listings; attributes and permissions of a directory or link";
+    let attributes = "Attributes and permissions of a file";
     vec![
-        file("NFSv4 open for writing; exclusive lock", 1, |_| Operation::Write),
-        file("Shared lock", 1, |_| Operation::SharedLock),
-        file("NFSv4 open of a small, wholly cached file", SMALL_FILE_MAX, |_| Operation::Open { is_whole: true }),
-        file("NFSv4 open of a larger, wholly cached file", LARGE, |_| Operation::Open { is_whole: true }),
-        file("NFSv4 open of a partly cached, quiet file", LARGE, |_| Operation::Open { is_whole: false }),
-        Row { is_quiet: false, ..file("NFSv4 open of any other file", LARGE, |_| Operation::Open { is_whole: false }) },
-        file("NFSv3 open of a small, wholly cached file that the user cannot modify", 1, |_| {
-            Operation::StatelessOpen { is_whole: true, may_modify: false }
+        file("NFSv4 open for writing; exclusive lock", 1, |_| Write),
+        file("Shared lock", 1, |_| SharedLock),
+        file(small, SMALL_FILE_MAX, |_| Open { is_whole: true }),
+        file(small, 1, |_| StatelessOpen { is_whole: true, may_modify: false }),
+        file("The same over NFSv3, if the user may modify it", 1, |client| StatelessOpen {
+            is_whole: true,
+            may_modify: client == Client::Writer,
         }),
-        file("NFSv3 open of a small, wholly cached file that the user may modify", 1, |client| {
-            Operation::StatelessOpen { is_whole: true, may_modify: client == Client::Writer }
+        file("NFSv4 open of a partly cached, quiet file", LARGE, |_| Open { is_whole: false }),
+        Row { is_quiet: false, ..file("The same, if it is not quiet", LARGE, |_| Open { is_whole: false }) },
+        file(other, LARGE, |_| Open { is_whole: true }),
+        file(other, LARGE, |_| StatelessOpen { is_whole: true, may_modify: false }),
+        directory("Open of a directory", OpenDirectory),
+        directory("Missing name in a quiet directory", MissingName),
+        Row { is_quiet: false, ..directory("Missing name in any other directory", MissingName) },
+        link("Target of a symbolic link", |_| StatelessOpen { is_whole: true, may_modify: false }),
+        directory(names, Attributes),
+        link(names, Attributes),
+        file(attributes, LARGE, Attributes),
+        file(attributes, LARGE, |_| StatelessListing { may_modify: false }),
+        file("The same in an NFSv3 listing, if the user may modify it", LARGE, |client| StatelessListing {
+            may_modify: client == Client::Writer,
         }),
-        file("NFSv3 open of any other file", LARGE, |_| Operation::StatelessOpen { is_whole: true, may_modify: false }),
-        Row {
-            kind: FileKind::Symlink,
-            ..file("Target of a symbolic link", 1, |_| Operation::StatelessOpen { is_whole: true, may_modify: false })
-        },
-        Row {
-            kind: FileKind::Symlink,
-            ..file("Attributes of a symbolic link, except in a listing", 1, Operation::Attributes)
-        },
-        directory("Names, listing, attributes and permissions of a directory", Operation::Attributes),
-        Row {
-            lookupcache: LookupCache::Positive,
-            ..directory("Missing name, with `lookupcache=positive`", Operation::MissingName)
-        },
-        directory("Missing name in a quiet directory, with `lookupcache=all`", Operation::MissingName),
-        Row {
-            is_quiet: false,
-            ..directory("Missing name in any other directory, with `lookupcache=all`", Operation::MissingName)
-        },
-        file("NFSv3 listing: attributes of a file that the user may modify", LARGE, |client| {
-            Operation::StatelessListing { may_modify: client == Client::Writer }
-        }),
-        file("NFSv3 listing: attributes of any other file", LARGE, |_| Operation::StatelessListing {
-            may_modify: false,
-        }),
-        file("NFSv4 attributes and permissions of a file", LARGE, Operation::Attributes),
-        file("Data of an open file", LARGE, |_| Operation::Read),
+        file("Data of an open file", LARGE, |_| Read),
     ]
 }
 
 impl Row {
-    /// The verdict on an entry that was validated `age_ms` before the call.
-    fn verdict(self, policy: Policy, client: Client, standing: Standing, age_ms: u64) -> Verdict {
-        let (fsid, at, time) = (SourceFsid(1), Instant::now(), Time::default());
+    fn entry(self, policy: &Policy, at: Instant) -> CachedFile {
+        let (fsid, time) = (SourceFsid(1), Time::default());
         let attributes = FileAttributes {
             fsid,
             fileid: 1,
@@ -93,18 +75,28 @@ impl Row {
             created: None,
             change: 1,
         };
-        let policy = Policy { lookupcache: self.lookupcache, ..policy };
         let identity =
             FileIdentity { id: ObjectId { fsid, handle: SourceHandle::new(b"f").unwrap() }, key: 1, is_root: false };
         let stamp = RequestStamp { at, wall: 1 << 62, received: at, epoch: 0, origin: ReplyOrigin::Source };
-        let entry = CachedFile::new(identity, attributes, stamp, None, 1, &policy);
+        CachedFile::new(identity, attributes, stamp, None, 1, policy)
+    }
+
+    /// The verdict on an entry that was validated `age_ms` before the call.
+    fn verdict(self, policy: Policy, client: Client, standing: Standing, age_ms: u64) -> Verdict {
+        let at = Instant::now();
+        let entry = self.entry(&policy, at);
         let standing = Standing { is_quiet: self.is_quiet, ..standing };
         decide(&entry.state(), (self.operation)(client), &policy, standing, at + Duration::from_millis(age_ms))
     }
 
     /// The manual's word for the ages at which an entry answers.
-    fn cell(self, consistency: Consistency, client: Client) -> &'static str {
-        let policy = Policy::preset(consistency);
+    fn cell(self, policy: Policy, client: Client) -> &'static str {
+        let now = Instant::now();
+        if need(&self.entry(&policy, now).state(), (self.operation)(client), &policy, self.is_quiet, now)
+            == Freshness::Checked
+        {
+            return "exact";
+        }
         let timeout = policy.min_timeout(self.kind).as_millis().max(3_000) as u64;
         let verdicts = [1, 999, 1_000, timeout * 3 / 4, timeout].map(|age| self.verdict(policy, client, CURRENT, age));
         match verdicts.map(Verdict::is_hit) {
@@ -115,31 +107,58 @@ impl Row {
             _ => panic!("{}: {verdicts:?}", self.label),
         }
     }
-
-    fn outage_cell(self) -> &'static str {
-        let down = Standing { is_source_down: true, ..CURRENT };
-        let at = |age| self.verdict(Policy::preset(Consistency::CloseToOpen), Client::Writer, down, age);
-        assert!(!at(3_600_000).is_hit(), "{}: `serve_stale` has no end", self.label);
-        if at(45_000) == Verdict::ServeStale { "stale" } else { "waits" }
-    }
 }
 
 #[test]
 fn manual_has_the_table_of_the_rule() {
     let in_manual = MANUAL.lines().skip_while(|line| *line != HEADER).skip(2).take_while(|line| line.starts_with('|'));
     let line = |row: Row| {
-        let default = row.cell(Consistency::CloseToOpen, Client::Writer);
-        assert_eq!(default, row.cell(Consistency::CloseToOpen, Client::Reader), "{}", row.label);
-        let [writer, reader] = [Client::Writer, Client::Reader].map(|client| row.cell(Consistency::Scratch, client));
-        format!("| {} | {default} | {writer} | {reader} | {} |", row.label, row.outage_cell())
+        let cells =
+            |consistency| [Client::Writer, Client::Reader].map(|client| row.cell(Policy::preset(consistency), client));
+        let [default, one_second, [writer, reader]] =
+            [Consistency::CloseToOpen, Consistency::OneSecond, Consistency::Scratch].map(cells);
+        assert!(default[0] == default[1] && one_second[0] == one_second[1], "{}", row.label);
+        format!("| {} | {} | {} | {writer} | {reader} |", row.label, default[0], one_second[0])
     };
-    assert_eq!(in_manual.collect::<Vec<_>>(), rows().into_iter().map(line).collect::<Vec<_>>());
+    let mut lines: Vec<_> = rows().into_iter().map(line).collect();
+    lines.dedup();
+    assert_eq!(in_manual.collect::<Vec<_>>(), lines);
+}
+
+#[test]
+fn lookupcache_decides_only_on_missing_names() {
+    for row in rows() {
+        let cell =
+            |consistency, lookupcache| row.cell(Policy { lookupcache, ..Policy::preset(consistency) }, Client::Reader);
+        let is_missing = matches!((row.operation)(Client::Reader), Operation::MissingName(_));
+        let one_second = cell(Consistency::OneSecond, LookupCache::Positive);
+        let default = if is_missing { one_second } else { cell(Consistency::CloseToOpen, LookupCache::Positive) };
+        assert_eq!(cell(Consistency::CloseToOpen, LookupCache::All), default, "{}", row.label);
+        assert_eq!(cell(Consistency::OneSecond, LookupCache::All), one_second, "{}", row.label);
+        assert!(!is_missing || cell(Consistency::Scratch, LookupCache::Positive) == "exact", "{}", row.label);
+    }
+}
+
+#[test]
+fn outage_is_covered_only_by_serve_stale_and_never_for_writers() {
+    let down = Standing { is_source_down: true, ..CURRENT };
+    for (row, consistency) in
+        rows().into_iter().flat_map(|row| [(row, Consistency::CloseToOpen), (row, Consistency::OneSecond)])
+    {
+        let at = |seconds, age| {
+            let policy = Policy { serve_stale: Duration::from_secs(seconds), ..Policy::preset(consistency) };
+            row.verdict(policy, Client::Writer, down, age).is_hit()
+        };
+        assert!(!row.verdict(Policy::preset(consistency), Client::Writer, down, 45_000).is_hit(), "{}", row.label);
+        assert_eq!(at(60, 45_000), (row.operation)(Client::Writer) != Operation::Write, "{}", row.label);
+        assert!(!at(60, 3_600_000), "{}: `serve_stale` has no end", row.label);
+    }
 }
 
 #[test]
 fn strict_policy_is_always_exact() {
     for row in rows() {
-        assert_eq!(row.cell(Consistency::Strict, Client::Reader), "exact", "{}", row.label);
+        assert_eq!(row.cell(Policy::preset(Consistency::Strict), Client::Reader), "exact", "{}", row.label);
     }
 }
 

@@ -15,7 +15,7 @@ impl Needs {
     pub(crate) const ATTRIBUTES: Self = Self(1);
     /// The user's access mask.
     pub(crate) const ACCESS: Self = Self(1 << 1);
-    /// Attributes that are recent enough for a close-to-open OPEN.
+    /// Attributes within the one-second rule.
     pub(crate) const FRESH: Self = Self(1 << 2);
     /// The beginning of a file.
     pub(crate) const DATA: Self = Self(1 << 3);
@@ -25,6 +25,9 @@ impl Needs {
     pub(crate) const SEARCH: Self = Self(1 << 5);
     /// The user's complete listing of a directory, which shows that a name is missing.
     pub(crate) const ALL_NAMES: Self = Self(1 << 6);
+
+    /// A [check](crate::attributes::checks), which no prefetch can replace.
+    pub(crate) const CHECK: Self = Self(1 << 7);
 
     pub(crate) const METADATA: Self = Self::ATTRIBUTES.with(Self::ACCESS);
     pub(crate) const OPEN: Self = Self::METADATA.with(Self::FRESH).with(Self::DATA);

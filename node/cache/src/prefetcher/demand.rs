@@ -82,7 +82,7 @@ impl Prefetcher {
         // An open may wait although it lacks nothing that can be prefetched. The data cache measures waits for data.
         let cause = self
             .cause(file, missing)
-            .or_else(|| self.cause(file, needs - Needs::DATA).filter(|_| needs.has(Needs::FRESH)));
+            .or_else(|| self.cause(file, needs - Needs::DATA).filter(|_| needs.has(Needs::FRESH | Needs::CHECK)));
         let cause = cause.filter(|cause| *cause != WaitCause::Data || needs.has(Needs::ACCESS));
         self.on_demand(user, file, None, needs, missing);
         if joins {
@@ -107,24 +107,32 @@ impl Prefetcher {
         object: fn(&T) -> &Arc<CachedFile>,
     ) -> Result<T, SourceError> {
         let (began, parent) = (Instant::now(), Some(&**dir));
-        let dir_missing = self.lacks(user, dir, Needs::METADATA);
+        // A check resolves the name itself, so it waits only for a prefetch of the object's data or permissions.
+        let is_check = needs.has(Needs::CHECK);
+        let dir_missing = if is_check { Needs::NONE } else { self.lacks(user, dir, Needs::METADATA) };
         let mut cause = self.cause(dir, dir_missing);
         self.on_demand(user, dir, None, SEARCH, dir_missing);
         if !dir_missing.is_empty() {
             self.join(self.fetching.get(&dir.key())).await;
         }
-        if let CachedName::Positive(child) = self.directories.cached_name(dir, name)
+        if !is_check
+            && let CachedName::Positive(child) = self.directories.cached_name(dir, name)
             && !self.directories.is_name_current(&child)
         {
             self.join(self.fetching.get(&child.key())).await;
         }
-        let mut cached = self.directories.dentry(user, dir, name);
-        if let (CachedName::Uncached, Some(listing)) = (&cached, self.directories.listing_in_flight(dir)) {
+        let mut cached = match is_check {
+            true => self.directories.resolve_name(user, dir, name),
+            false => self.directories.dentry(user, dir, name),
+        };
+        if !is_check && let (CachedName::Uncached, Some(listing)) = (&cached, self.directories.listing_in_flight(dir)) {
             cause = Some(WaitCause::Metadata);
             self.join(Some(listing)).await;
             cached = self.directories.dentry(user, dir, name);
         }
-        if let (CachedName::Uncached, Some(lookup)) = (&cached, self.naming.get(&(dir.key(), name.to_vec().into()))) {
+        if !is_check
+            && let (CachedName::Uncached, Some(lookup)) = (&cached, self.naming.get(&(dir.key(), name.to_vec().into())))
+        {
             cause = Some(WaitCause::Metadata);
             self.join(Some(lookup)).await;
             cached = self.directories.dentry(user, dir, name);
@@ -133,7 +141,7 @@ impl Prefetcher {
             self.on_name(user, dir, name, file);
         }
         match &cached {
-            CachedName::Positive(file) if !needs.is_empty() => {
+            CachedName::Positive(file) if !(needs - Needs::CHECK).is_empty() => {
                 let missing = self.lacks(user, file, needs);
                 cause = self.cause(file, missing).or(cause);
                 self.on_demand(user, file, parent, needs, missing | dir_missing & Needs::FRESH);
@@ -147,7 +155,11 @@ impl Prefetcher {
         let found = match std::future::poll_fn(|cx| Poll::Ready(lookup.as_mut().poll(cx))).await {
             Poll::Ready(found) => found,
             Poll::Pending => {
-                cause = cause.or(Some(if needs.has(Needs::FRESH) { WaitCause::Open } else { WaitCause::Expired }));
+                cause = cause.or(Some(if needs.has(Needs::FRESH | Needs::CHECK) {
+                    WaitCause::Open
+                } else {
+                    WaitCause::Expired
+                }));
                 lookup.await
             }
         };
@@ -163,6 +175,7 @@ impl Prefetcher {
                 cause = Some(WaitCause::MissingName);
                 self.on_missing_name(user, dir, name);
             }
+            (Err(NO_ENTRY), _) if is_check => cause = Some(WaitCause::MissingName),
             (Err(error), _) => self.on_lookup(user, (dir, name), Err(error)),
         }
         if let Some(cause) = cause {
@@ -213,9 +226,12 @@ impl Prefetcher {
         };
         Some(match () {
             () if is_data => WaitCause::Data,
-            () if missing.has(Needs::FRESH | Needs::ATTRIBUTES) && is_being_changed() => WaitCause::Mutation,
-            () if missing.has(Needs::FRESH) => WaitCause::Open,
-            () if missing.has(Needs::ATTRIBUTES) => WaitCause::Expired,
+            () if missing.has(Needs::FRESH | Needs::ATTRIBUTES | Needs::CHECK) && is_being_changed() => {
+                WaitCause::Mutation
+            }
+            () if missing.has(Needs::CHECK) => WaitCause::Open,
+            () if missing.has(Needs::FRESH) && !self.context.policy().checks_opens => WaitCause::Open,
+            () if missing.has(Needs::ATTRIBUTES | Needs::FRESH) => WaitCause::Expired,
             () if missing.has(Needs::LISTING) => WaitCause::Metadata,
             () if missing.has(Needs::ACCESS) => WaitCause::Permissions,
             () => return None,

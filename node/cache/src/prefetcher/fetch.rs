@@ -99,10 +99,8 @@ impl Prefetcher {
         if file.kind() == FileKind::Directory {
             check(Needs::ALL_NAMES, &|| state.has_all_names(who));
             drop(state);
-            check(Needs::LISTING, &|| self.directories.has_listing(file));
-            check(Needs::FRESH, &|| {
-                !needs.has(Needs::LISTING) || self.directories.aged_subdirectories(file, at).is_empty()
-            });
+            check(Needs::LISTING, &|| self.directories.has_listing(user, file));
+            check(Needs::FRESH, &|| !needs.has(Needs::LISTING) || self.directories.aged_entries(file, at).is_empty());
         }
         missing
     }
@@ -119,6 +117,12 @@ impl Prefetcher {
             Mechanism::Refresh => 2 * policy.max_timeout(file.kind()) / REFRESH_SHARE,
             _ => policy.prefetch_margin(file.kind()),
         };
+        // The attributes in a listing that is long in advance would expire before their use.
+        let is_premature = mechanism == Mechanism::History
+            && needs.has(Needs::LISTING)
+            && policy.has_recent_attributes()
+            && self.directories.page_now(user, file, 0).is_some();
+        let needs = if is_premature { needs - Needs::LISTING } else { needs };
         let missing = self.missing_needs(user, file, self.satisfiable(needs), margin);
         if !missing.has(Needs::DATA) {
             return missing;
@@ -145,7 +149,7 @@ impl Prefetcher {
         }
         let (mut merged, mut metadata, mut small) = (HashMap::<Key, Needs>::new(), Vec::new(), Vec::new());
         let (mut large, mut listings) = (Vec::new(), Vec::new());
-        for (key, needs) in wants.into_iter().flat_map(|want| self.with_subdirectories(want)) {
+        for (key, needs) in wants.into_iter().flat_map(|want| self.with_entries(want)) {
             let earlier = merged.entry(key).or_default();
             let needs = needs - std::mem::replace(earlier, *earlier | needs);
             let Some(file) = self.attributes.table.peek(key.into()).filter(|_| !needs.is_empty()) else { continue };
@@ -178,15 +182,17 @@ impl Prefetcher {
         }
     }
 
-    /// Splits the need for a fresh listing into the needs of the directory, of its page and of its subdirectories.
-    fn with_subdirectories(&self, (key, needs): (Key, Needs)) -> Vec<(Key, Needs)> {
+    /// Splits the need for a fresh listing into the needs of the directory, of its page and of its entries.
+    fn with_entries(&self, (key, needs): (Key, Needs)) -> Vec<(Key, Needs)> {
         let is_fresh_listing = needs.has(Needs::LISTING) && needs.has(Needs::FRESH);
         let Some(dir) = is_fresh_listing.then(|| self.attributes.table.peek(key.into())).flatten() else {
             return vec![(key, needs)];
         };
         let at = Instant::now() + self.context.policy().prefetch_margin(FileKind::Directory);
-        let aged = self.directories.aged_subdirectories(&dir, at).into_iter();
-        let own = [(key, needs & Needs::OPEN), (key, needs - Needs::OPEN)];
+        let aged = self.directories.aged_entries(&dir, at).into_iter();
+        // A check of the directory itself precedes its listing.
+        let checked = if self.context.policy().checks_opens { Needs::FRESH } else { Needs::NONE };
+        let own = [(key, needs & (Needs::OPEN - checked)), (key, needs - Needs::OPEN)];
         own.into_iter().chain(aged.map(|key| (key, Needs::FRESH))).collect()
     }
 

@@ -183,10 +183,12 @@ impl Prefetcher {
         if has_timeout { needs - Needs::FRESH } else { needs }
     }
 
-    /// The needs of a client's operation. Any use of a directory may have the one-second rule.
+    /// The needs of a client's operation. Any use of a directory may have the one-second rule, which a check of the
+    /// directory has usually satisfied if the policy has checks.
     fn demanded(&self, file: &CachedFile, needs: Needs) -> Needs {
         let is_directory = file.kind() == FileKind::Directory && needs.has(Needs::ATTRIBUTES);
-        self.effective(file, if is_directory { needs | Needs::FRESH } else { needs })
+        let is_fresh = is_directory && (needs.has(Needs::LISTING) || !self.context.policy().checks_opens);
+        self.effective(file, if is_fresh { needs | Needs::FRESH } else { needs }) - Needs::CHECK
     }
 
     #[inline(never)]
@@ -364,9 +366,12 @@ impl Prefetcher {
 
     /// Revalidates an object in steady use before it expires.
     fn refresh_soon(self: &Arc<Self>, user: &Credentials, file: &CachedFile, used: Needs) {
-        // Another file owner would return what it has cached, unless the request is for a close-to-open OPEN.
-        let fresh =
-            if self.context.policy().consistency == Consistency::CloseToOpen { Needs::FRESH } else { Needs::NONE };
+        // Another file owner would return what it has cached, unless the request has the one-second rule.
+        let fresh = if matches!(self.context.policy().consistency, Consistency::CloseToOpen | Consistency::OneSecond) {
+            Needs::FRESH
+        } else {
+            Needs::NONE
+        };
         let needs = self.satisfiable(used & Needs::ACCESS | Needs::ATTRIBUTES | fresh);
         if !needs.has(Needs::FRESH) && !self.context.ownership.is_owner(file.cluster_key()) {
             return;

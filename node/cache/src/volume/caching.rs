@@ -4,11 +4,11 @@ use std::{pin::pin, sync::Arc, time::Instant};
 
 use async_trait::async_trait;
 use forebay_vfs::{
-    Credentials, FileKind, SourceError,
+    AccessMask, Credentials, FileKind, SourceError,
     remote::{Health, OpenPin},
     volume::{
         EntrySink, ListLimits, Object, Volume,
-        caching::{CachingVolume, Client, Confirmation, LockKind, Stateless, StatelessOpen},
+        caching::{CachingVolume, Client, Confirmation, LockKind, Protocol, Stateless, StatelessOpen},
         downcast, downcast_arc,
     },
 };
@@ -16,7 +16,7 @@ use forebay_vfs::{
 use super::{CachedVolume, Result};
 use crate::{
     CachedFile, Consistency,
-    directory::{ListRequest, Reader},
+    directory::{CachedName, ListRequest, Reader},
     file::{Freshness, Needs, Retained},
     freshness::Operation,
     policy::SMALL_FILE_MAX,
@@ -44,17 +44,66 @@ impl CachingVolume for CachedVolume {
     ) -> Result<Option<Box<dyn OpenPin>>> {
         let file = downcast_arc(file)?;
         let operation = if kind == LockKind::Exclusive { Operation::Write } else { Operation::SharedLock };
-        match self.on(user, &file, self.0.attributes.revalidate(user, &file, operation, Instant::now())).await {
+        let (attributes, began) = (&self.0.attributes, Instant::now());
+        let revalidation = async {
+            if !attributes.needs_check(&file, operation) || attributes.check(user, &file, began).await?.is_none() {
+                attributes.revalidate(user, &file, operation, began).await?;
+            }
+            Ok(())
+        };
+        match self.on(user, &file, revalidation).await {
             Err(SourceError::Stale) => Ok(Some(Box::new(Retained::new(file)))),
-            validated => validated.map(|_| None),
+            validated => validated.map(|()| None),
         }
+    }
+
+    fn checks_opens(&self) -> bool {
+        self.0.policy().checks_opens
+    }
+
+    async fn open_directory(&self, user: &Credentials, dir: &Arc<dyn Object>, began: Instant) -> Result<()> {
+        self.check(user, &downcast_arc(dir)?, self.0.directories.open_directory(), began).await.map(drop)
+    }
+
+    async fn lookup_for_client(
+        &self,
+        user: &Credentials,
+        dir: &Arc<dyn Object>,
+        name: &[u8],
+        by: Protocol,
+    ) -> Result<Arc<dyn Object>> {
+        let (dir, began, directories) = (downcast_arc(dir)?, Instant::now(), &self.0.directories);
+        let needs_check = || directories.lookup_needs_check(user, (&dir, name), by);
+        // A listing in flight may show that an unknown name is a regular file's.
+        let may_be_spared =
+            by == Protocol::Nfs4 && matches!(directories.resolve_name(user, &dir, name), CachedName::Uncached);
+        let needs = if !may_be_spared && needs_check() { Needs::CHECK } else { Needs::NONE };
+        let lookup = pin!(async {
+            if needs_check()
+                && let Some((file, _)) = self.0.check_name(user, (&dir, name), false, began).await?
+            {
+                return Ok(file);
+            }
+            self.0.lookup(user, &dir, name).await
+        });
+        let file =
+            self.on(user, &dir, self.0.prefetcher.demand_name(user, (&dir, name), needs, lookup, |file| file)).await?;
+        if needs.has(Needs::CHECK) {
+            file.marks.add_use(self.stat_needs());
+        }
+        Ok(file)
+    }
+
+    fn data_access_now(&self, user: &Credentials, file: &dyn Object) -> Option<AccessMask> {
+        let access = |file: &CachedFile| self.0.attributes.access_now(user, file, Operation::Read, Instant::now());
+        self.hit(Some(user), file, Needs::METADATA, access)?.ok()
     }
 
     async fn open_statelessly(
         &self,
         user: &Credentials,
         file: &Arc<dyn Object>,
-        by: Stateless,
+        (by, is_getattr): (Stateless, bool),
         began: Instant,
     ) -> Result<StatelessOpen> {
         let file: Arc<CachedFile> = downcast_arc(file)?;
@@ -62,6 +111,11 @@ impl CachingVolume for CachedVolume {
             Stateless::Nfs3 => self.0.directories.stateless_open(user, &file, &file.state(), began),
             Stateless::Cache => self.0.directories.open_by_cache(&file, &file.state()),
         };
+        if (is_getattr || file.state().is_valid_for_call(began))
+            && let Some(checked) = self.check(user, &file, operation, began).await?
+        {
+            return self.on_open(user, &file, async { Ok(StatelessOpen::Validated((&checked).into())) }).await;
+        }
         // The outcome of a mutation in flight could not be told from another machine's change.
         let may_be_misled = || {
             let state = file.state();
@@ -88,7 +142,7 @@ impl CachingVolume for CachedVolume {
     }
 
     /// A holder's calls do not reach the node, so it keeps the attribute timeout where other clients have the one-second
-    /// rule. The default policy has no delegations unless the operator accepts that. `read-mostly` has, and so withholds
+    /// rule. `close-to-open` and `one-second` have no delegations unless the operator accepts that. `read-mostly` has, and so withholds
     /// these.
     fn may_delegate(&self, user: &Credentials, object: &dyn Object) -> bool {
         let Ok(file) = downcast::<CachedFile>(object) else { return false };

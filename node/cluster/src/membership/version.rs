@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 
 use super::HEARTBEAT_RETRY;
 use crate::{
-    control::{CallError, ThisNode, Topic},
+    control::{CallError, Control, ThisNode, Topic},
     rpc::{self, Empty, Postcard, Rpc, Service},
 };
 
@@ -42,13 +42,21 @@ impl Service<VersionRequest> for Advertisement {
     }
 }
 
+/// The highest cluster version that another node supports.
+///
+/// # Errors
+/// It does not respond.
+pub async fn version_of_peer(control: &dyn Control, node: NodeId) -> Result<u32, CallError> {
+    rpc::call(control, node, &VersionRequest).await
+}
+
 impl ThisNode {
     /// The highest cluster version that a node supports.
     ///
     /// # Errors
     /// It does not respond.
     pub async fn version_of(&self, node: NodeId) -> Result<u32, CallError> {
-        if node == self.me { Ok(LATEST_VERSION) } else { rpc::call(&*self.control, node, &VersionRequest).await }
+        if node == self.me { Ok(LATEST_VERSION) } else { version_of_peer(&*self.control, node).await }
     }
 
     /// Raises the cluster to [`BASE_VERSION`], once each running node has shown that it supports that or has lost its lease.

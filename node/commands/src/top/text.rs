@@ -7,6 +7,7 @@ use forebay_admin::{
 };
 use forebay_cache::tiers::Tiers;
 use forebay_server::slowest::SlowView;
+use forebay_vfs::units::show_size;
 use ratatui::{
     style::{Color, Style, Stylize as _},
     text::{Line, Span},
@@ -30,7 +31,7 @@ impl Table {
 }
 
 fn rate(bytes_per_second: u64) -> String {
-    if bytes_per_second == 0 { "0".into() } else { format!("{}/s", bytes(bytes_per_second as f64)) }
+    if bytes_per_second == 0 { "0".into() } else { format!("{}/s", show_size(bytes_per_second)) }
 }
 
 /// The label above the chart.
@@ -143,8 +144,8 @@ fn node_row(node: &NodeRow, is_leader: bool, is_wide: bool) -> (Vec<String>, Sty
     };
     let store = |store: StoreView| match store.capacity {
         0 => "-".into(),
-        capacity if is_wide => format!("{} of {}", bytes(store.used as f64), bytes(capacity as f64)),
-        _ => bytes(store.used as f64),
+        capacity if is_wide => format!("{} of {}", show_size(store.used), show_size(capacity)),
+        _ => show_size(store.used),
     };
     let (hits, lookups) = (now.ram.hits + now.nvme.hits, now.ram.hits + now.nvme.hits + now.misses);
     let mut row = vec![
@@ -160,7 +161,7 @@ fn node_row(node: &NodeRow, is_leader: bool, is_wide: bool) -> (Vec<String>, Sty
         format!("{:.1}", now.cores_used),
     ];
     if is_wide {
-        let (connections, memory) = (count(now.connections as f64), bytes(now.resident_bytes as f64));
+        let (connections, memory) = (count(now.connections as f64), show_size(now.resident_bytes));
         let zone = if node.zone.is_empty() { "-".into() } else { node.zone.clone() };
         row.extend([connections, format!("{}/s", count(now.relayed)), memory, zone, node.address.clone()]);
     }
@@ -219,9 +220,9 @@ pub fn sources(view: &LiveView) -> Vec<Line<'static>> {
 /// Bytes served per export.
 pub fn exports(view: &LiveView) -> Vec<Line<'static>> {
     let row = |export: &ExportView| {
-        let served = export.served.named().map(|(_, value)| bytes(value as f64));
+        let served = export.served.named().map(|(_, value)| show_size(value));
         let [ram, nvme, peer, source, local] = served;
-        let total = bytes(export.served.total() as f64);
+        let total = show_size(export.served.total());
         (
             vec![export.name.clone(), percent(export.served.hit_ratio()), total, ram, nvme, peer, source, local],
             Style::new(),

@@ -7,14 +7,12 @@ use std::{
     collections::BTreeSet,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
 
-use forebay_cache::{
-    CachedOptions, CachedSource, ChunkPeers, ChunkService, ClusterContext, FileHorizons, export_number,
-};
+use forebay_cache::{CachedOptions, CachedSource, ChunkPeers, ChunkService, ClusterContext, NodeCaches, export_number};
 use forebay_cluster::membership::FileServers;
 use forebay_coherence::coherence::Coherence;
 use forebay_config::{CacheSettings, ExportSettings, RemoteSettings, Server, SourceConfig};
@@ -213,11 +211,12 @@ pub struct RemoteSources {
     /// The metadata memory of all exports without `metadata=` together, and the current limit for each.
     pool: (u64, AtomicU64),
     cluster: Option<ClusterServices>,
-    cache: Option<Arc<Cache>>,
+    caches: Option<NodeCaches>,
     store_error: Option<String>,
     chunks: Option<Arc<ChunkService>>,
-    files: Arc<FileHorizons>,
     sources: RwLock<Vec<Arc<NetworkSource>>>,
+    /// Whether the cluster version has exact opens.
+    is_finalised: AtomicBool,
     /// Tasks that close replaced or removed sources once their calls have ended.
     retiring: TaskTracker,
     stop: CancellationToken,
@@ -230,10 +229,10 @@ impl RemoteSources {
             pool: (pool, AtomicU64::new(pool)),
             chunks: cluster.as_ref().and(cache.clone()).map(|cache| Arc::new(ChunkService::new(cache))),
             cluster,
-            cache,
+            caches: cache.map(NodeCaches::from),
             store_error,
-            files: Arc::default(),
             sources: RwLock::default(),
+            is_finalised: AtomicBool::new(true),
             retiring: TaskTracker::new(),
             stop: CancellationToken::new(),
         }
@@ -245,7 +244,7 @@ impl RemoteSources {
     }
 
     pub fn store_ids(&self) -> Vec<u64> {
-        self.cache.as_deref().map(forebay_store::Cache::store_ids).unwrap_or_default()
+        self.cache().map(|cache| cache.store_ids()).unwrap_or_default()
     }
 
     pub async fn check_roots(&self) {
@@ -269,7 +268,8 @@ impl RemoteSources {
     /// Starts connecting to an export's source. `None` if it is local, or there is no cache or TLS configuration for it.
     /// The path of a derived export is resolved only when a client needs it.
     pub(crate) fn attach(&self, export: &ExportSettings, is_derived: bool) -> Option<Arc<NetworkSource>> {
-        let cache = self.cache.as_ref()?;
+        let caches = self.caches.as_ref()?;
+        let cache = &caches.chunks;
         let counters = Arc::new(SourceCounters::new(export.url.clone()));
         let remote = self.connections.source(export, &export.source, &counters)?;
         let options = &export.remote;
@@ -283,14 +283,13 @@ impl RemoteSources {
         let seed = uuid::Uuid::new_v4().as_u64_pair().0;
         let name = (export.name.as_str(), export.url.as_str());
         let cached = match &self.cluster {
-            None => CachedSource::new(name, metered.clone(), cache.clone(), cached, seed),
+            None => CachedSource::new(name, metered.clone(), caches.clone(), cached, seed),
             Some(cluster) => {
                 let (coherence, chunks) = (cluster.coherence.clone(), cluster.chunks.clone());
                 let context = ClusterContext::new(name, metered.clone(), coherence, chunks, cache.clone());
-                CachedSource::clustered(name, context, cache.clone(), cached, seed)
+                CachedSource::clustered(name, context, caches.clone(), cached, seed)
             }
         };
-        cached.share_files(&self.files);
         cache.set_quota(export_number(&export.name), options.quota);
         let source = Arc::new(NetworkSource {
             export: export.name.clone(),
@@ -323,7 +322,7 @@ impl RemoteSources {
     /// Applies changed options to an export's source. The cache is retained, and calls in flight finish on their old
     /// connection.
     pub(crate) fn update(&self, export: &ExportSettings) {
-        let (Some(source), Some(cache)) = (self.source(&export.name), &self.cache) else { return };
+        let (Some(source), Some(cache)) = (self.source(&export.name), self.cache()) else { return };
         let now = &export.remote;
         let before = std::mem::replace(&mut *source.route.settings.lock(), export.clone()).remote;
         source.cached.reconfigure(self.cached_options(now, source.is_derived));
@@ -356,7 +355,7 @@ impl RemoteSources {
         let Some(index) = sources.iter().position(|source| source.export == export) else { return };
         let source = sources.remove(index);
         drop(sources);
-        let (stop, cache) = (self.stop.clone(), self.cache.clone());
+        let (stop, cache) = (self.stop.clone(), self.cache().cloned());
         self.retiring.spawn(async move {
             if let Some(cache) = cache {
                 cache.set_quota(export_number(&source.export), None);
@@ -374,7 +373,24 @@ impl RemoteSources {
 
     fn cached_options(&self, options: &RemoteSettings, is_derived: bool) -> CachedOptions {
         let share = self.pool.1.load(Ordering::Relaxed).max(if is_derived { 0 } else { METADATA_MIN });
-        CachedOptions { metadata_bytes: options.metadata.unwrap_or(share), ..options.cached }
+        let is_finalised = self.is_finalised.load(Ordering::Relaxed);
+        let policy = if is_finalised { options.cached.policy } else { options.policy_before_finalising() };
+        CachedOptions { metadata_bytes: options.metadata.unwrap_or(share), policy, ..options.cached }
+    }
+
+    fn reconfigure(&self, source: &NetworkSource) {
+        source.cached.reconfigure(self.cached_options(&source.route.settings.lock().remote, source.is_derived));
+    }
+
+    /// Declares whether the cluster version has exact opens, and gives each export the policy that follows.
+    pub(crate) fn set_finalised(&self, is_finalised: bool) {
+        if self.is_finalised.swap(is_finalised, Ordering::Relaxed) != is_finalised {
+            for source in self.sources() {
+                self.reconfigure(&source);
+                // A node of 0.3.0 may have passed on another user's.
+                source.cached.drop_listings();
+            }
+        }
     }
 
     /// Adjusts the metadata limit of the exports without `metadata=` to their use.
@@ -386,9 +402,7 @@ impl RemoteSources {
         let current = self.pool.1.load(Ordering::Relaxed);
         if limit.abs_diff(current) > current / 8 {
             self.pool.1.store(limit, Ordering::Relaxed);
-            for source in pooled {
-                source.cached.reconfigure(self.cached_options(&source.route.settings.lock().remote, source.is_derived));
-            }
+            pooled.iter().for_each(|source| self.reconfigure(source));
         }
     }
 
@@ -474,7 +488,7 @@ impl RemoteSources {
     }
 
     pub fn cache(&self) -> Option<&Arc<Cache>> {
-        self.cache.as_ref()
+        self.caches.as_ref().map(|caches| &caches.chunks)
     }
 
     /// Updates the gauges, and renders the sources' counters in the Prometheus text format.
@@ -484,7 +498,7 @@ impl RemoteSources {
 
     /// As [`RemoteSources::render`], for some sources.
     pub fn render_where(&self, is_shown: impl Fn(&NetworkSource) -> bool) -> String {
-        if let Some(cache) = &self.cache {
+        if let Some(cache) = self.cache() {
             cache.stats();
         }
         let mut sources = self.sources();
@@ -505,7 +519,7 @@ impl RemoteSources {
         if tokio::time::timeout(CLOSE_TIMEOUT, closing).await.is_err() {
             tracing::warn!("timed out closing the sources; this node's state there expires with its lease");
         }
-        if let Some(cache) = &self.cache {
+        if let Some(cache) = self.cache() {
             cache.close().await;
         }
     }

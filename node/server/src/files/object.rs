@@ -17,7 +17,7 @@ use forebay_vfs::{
     remote::{DirectoryChange, OpenPin},
     volume::{
         AccessAndAttributes, EntrySink, FileAt, ListLimits, MaxAge, NameIn, Object, PinnedFile, Volume, WriteDone,
-        caching::Stateless,
+        caching::{CachingVolume, Protocol, Stateless},
     },
 };
 
@@ -64,9 +64,8 @@ impl ExportObject {
 
     /// The inode number, if the attributes are cached.
     pub(crate) fn inode(&self) -> Option<u64> {
-        let cached =
-            self.volume().cached_attributes(&*self.file, MaxAge::AttributeTimeout).or_else(|| self.attributes_now());
-        Some(cached?.ok()?.fileid)
+        let cached = self.volume().cached_attributes(&*self.file, MaxAge::Unlimited);
+        Some(cached.or_else(|| self.data_attributes_now())?.ok()?.fileid)
     }
 
     /// The key of another object on the same file system.
@@ -119,6 +118,11 @@ impl ExportObject {
         self.volume().attributes_now(&*self.file)
     }
 
+    /// Like [`ExportObject::attributes_now`], but they need only be as fresh as the data of an open file.
+    pub(crate) fn data_attributes_now(&self) -> Option<Result<FileAttributes, SourceError>> {
+        self.volume().cached_attributes(&*self.file, MaxAge::AttributeTimeout)
+    }
+
     /// Returns attributes that are as fresh as the export's policy requires.
     pub async fn attributes(&self, caller: &Caller) -> Result<FileAttributes, Status> {
         match self.attributes_now() {
@@ -165,6 +169,14 @@ impl ExportObject {
         }
     }
 
+    /// Like [`ExportObject::access`], for a READ or WRITE. The rights need only be as fresh as the data of an open file.
+    pub(crate) async fn data_access(&self, caller: &Caller) -> Result<AccessMask, Status> {
+        match self.volume().as_cache().and_then(|cache| cache.data_access_now(&self.credentials(caller), &*self.file)) {
+            Some(mask) => Ok(mask),
+            None => self.access(caller).await,
+        }
+    }
+
     /// Like [`ExportObject::access`], but a refusal of write access never comes from a cache.
     pub(crate) async fn access_to_write(&self, caller: &Caller) -> Result<AccessMask, Status> {
         match self.access_now(caller) {
@@ -199,6 +211,25 @@ impl ExportObject {
                 found.inspect(|file| self.note_name(file.handle_bytes(), name))
             }
         }
+    }
+
+    /// The object's cache, if calls that may be opens ask the source.
+    pub(crate) fn checking_cache(&self) -> Option<&dyn CachingVolume> {
+        self.volume().as_cache().filter(|cache| cache.checks_opens())
+    }
+
+    /// As [`ExportObject::lookup`], for a client's LOOKUP, which may be an open.
+    pub(super) async fn lookup_for_client(
+        &self,
+        caller: &Caller,
+        name: &[u8],
+        by: Protocol,
+    ) -> Result<Arc<dyn Object>, SourceError> {
+        let Some(cache) = self.checking_cache().filter(|_| !self.is_hidden(name)) else {
+            return self.lookup(caller, name).await;
+        };
+        let found = cache.lookup_for_client(&self.credentials(caller), &self.file, name, by).await;
+        found.inspect(|file| self.note_name(file.handle_bytes(), name))
     }
 
     /// Looks up a name in this directory whatever its permissions are.

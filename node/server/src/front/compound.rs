@@ -9,6 +9,7 @@ use forebay_pages::{Charge, Piped};
 use forebay_proto::{
     nfs4::{
         Attr, Bitmap, CompoundHeader, Op, OpNumber, OpReply, PROC_COMPOUND, PROC_NULL, PROGRAM, Status, VERSION,
+        attr::KNOWS_REMOVED,
         ops::{LAST_MINOR_1, LAST_MINOR_2, OP_ILLEGAL, sequence::SequenceArgs},
     },
     rpc::{self, AcceptStatus, AuthFlavor, AuthStatus, Call, CallHeader, Credential, ReplyHeader, RpcError},
@@ -25,16 +26,16 @@ use super::{
     route::RoutingKey,
     sequence::{self, CallShape, SequenceStart, SlotGuard},
 };
-use crate::traffic::Usage;
 use crate::{
     calls::subject::Subject,
     connection_load::Admission,
     encryption::suffix_matches,
     files::Caller,
     nfs3,
-    ops::{Context, OutOfLine, layouts, readdir},
+    ops::{Context, OutOfLine, getattr, layouts, readdir},
     server::Server,
     state::clients::ClientShared,
+    traffic::Usage,
 };
 
 /// Bytes of arguments that are hashed to detect a false retry. Hashing a whole WRITE would cost too much.
@@ -388,6 +389,12 @@ impl Execution<'_> {
                 let began = dispatch::waits_through_outages(&op).then(std::time::Instant::now);
                 if began.is_some() && !self.cx.is_traced {
                     self.cx.observe(Subject::of_operation(&op));
+                }
+                if matches!(&op, Op::GetAttr(args) if args.attributes.has(KNOWS_REMOVED)) {
+                    let mut reader = self.reader.clone();
+                    let later: Vec<_> =
+                        (self.index..self.shape.operations).map_while(|_| Op::decode(&mut reader).ok()).collect();
+                    Box::pin(getattr::prepare_for_cache(&mut self.cx, &later)).await;
                 }
                 let reply = dispatch::run(&mut self.cx, op).await;
                 began.into_iter().for_each(|began| self.cx.record_mutation(began.elapsed()));

@@ -5,11 +5,11 @@ use forebay_proto::{
     nfs4::{ChangeInfo, NfsTime, Status},
     xdr::Opaque,
 };
-use forebay_vfs::{FileAttributes, Time, volume::MaxAge};
+use forebay_vfs::{FileAttributes, SourceError, Time, volume::MaxAge};
 
 use super::convert;
 use crate::{
-    files::{Node, attributes},
+    files::{ExportObject, Node, attributes},
     ops::{Context, admission},
 };
 
@@ -61,11 +61,24 @@ pub async fn attributes_of(cx: &Context<'_>, node: &Node) -> Result<Fattr, Statu
 
 /// Returns optional post-operation attributes, if that needs no waiting.
 pub fn cached_attributes(cx: &Context<'_>, node: &Node) -> Option<Fattr> {
+    converted(cx, node, |file| file.attributes_cached(cx.began))
+}
+
+/// As [`cached_attributes`], for a READ. They describe its data, and are as fresh.
+pub(super) fn data_attributes(cx: &Context<'_>, node: &Node) -> Option<Fattr> {
+    converted(cx, node, |file| file.data_attributes_now().or_else(|| file.attributes_cached(cx.began)))
+}
+
+fn converted(
+    cx: &Context<'_>,
+    node: &Node,
+    cached: impl FnOnce(&ExportObject) -> Option<Result<FileAttributes, SourceError>>,
+) -> Option<Fattr> {
     let (namespace, lease) = (&cx.server.namespace, cx.server.lease_seconds());
     let attrs = match node {
         Node::Pseudo(directory) => attributes::of_pseudo(namespace, directory, &convert::FATTR, lease),
         Node::File(file) => {
-            let source = file.attributes_cached(cx.began)?.ok()?;
+            let source = cached(file)?.ok()?;
             attributes::of_file(namespace, file, (&source, None), &convert::FATTR_OF_OBJECT, lease)
         }
     };

@@ -11,9 +11,9 @@ use forebay_proto::{
     nfs4::{Attr, Attributes, Bitmap, Stateid, Status, ops as four},
     xdr::Opaque,
 };
-use forebay_vfs::volume::caching::Stateless;
+use forebay_vfs::volume::caching::{Protocol, Stateless};
 
-use super::object::{attributes_of, cached_attributes, check_export, failed, handle, resolve};
+use super::object::{attributes_of, cached_attributes, check_export, data_attributes, failed, handle, resolve};
 use crate::{
     files::{ExportObject, ExportOptions, Node, Squash, attributes, names::NAME_MAX},
     ops::{self, Context},
@@ -27,14 +27,14 @@ const DIRECTORY_PREFERRED: u32 = 64 << 10;
 const MULTIPLE: u32 = 4096;
 
 pub async fn getattr(cx: &mut Context<'_>, file: &FileHandle) -> Outcome<Fattr, ()> {
-    let attrs = match resolve(cx, file).await {
-        Ok(node) => match revalidate(cx, &node).await {
-            Ok(()) => attributes_of(cx, &node).await,
-            Err(status) => Err(status),
-        },
-        Err(status) => Err(status),
+    let attrs = async {
+        let node = resolve(cx, file).await?;
+        if let Node::File(file) = &node {
+            ops::stateless::open_by_getattr(cx, file, ops::stateless::nfs3_sender(cx)).await?;
+        }
+        attributes_of(cx, &node).await
     };
-    attrs.map_err(|status| failed(status, ()))
+    attrs.await.map_err(|status| failed(status, ()))
 }
 
 /// NFSv3 has no OPEN. A client opens a file with GETATTR, ACCESS or LOOKUP, so close-to-open consistency depends on the
@@ -47,13 +47,13 @@ async fn revalidate(cx: &Context<'_>, node: &Node) -> Result<(), Status> {
 /// LOOKUP of an ordinary name; the object becomes the current one.
 async fn lookup_to_open(cx: &mut Context<'_>, args: &four::lookup::LookupArgs) -> Result<(), Status> {
     let directory = cx.current()?.clone();
-    ops::lookup::run(cx, args).await?;
+    ops::lookup::run(cx, args, Protocol::Nfs3).await?;
     match revalidate(cx, cx.current()?).await {
         Ok(()) if !matches!(cx.current()?, Node::File(found) if !found.file.has_names()) => Ok(()),
         // The file was replaced at the source. Revalidation has dropped its dentry.
         Ok(()) | Err(Status::Stale) => {
             cx.set_current(directory);
-            ops::lookup::run(cx, args).await?;
+            ops::lookup::run(cx, args, Protocol::Nfs3).await?;
             revalidate(cx, cx.current()?).await
         }
         Err(status) => Err(status),
@@ -96,6 +96,12 @@ pub async fn access(cx: &mut Context<'_>, args: &AccessArgs) -> Outcome<AccessOk
     if let Node::File(file) = &node {
         // The rights decide how fresh the attributes must be, and one call to the source returns both.
         file.access(cx.caller).await.map_err(|status| failed(status, None))?;
+        // Another cache takes these attributes for an open's check.
+        if ops::stateless::nfs3_sender(cx) == Stateless::Cache {
+            Box::pin(ops::stateless::open_by_getattr(cx, file, Stateless::Cache))
+                .await
+                .map_err(|status| failed(status, None))?;
+        }
     }
     revalidate(cx, &node).await.map_err(|status| failed(status, None))?;
     // Both versions use the same bits. Mask out those that NFSv3 lacks.
@@ -147,7 +153,7 @@ pub async fn read(cx: &mut Context<'_>, args: &ReadArgs) -> Outcome<ReadOk, Opti
     }
     let request = four::read::ReadArgs { stateid: Stateid::ANONYMOUS, offset: args.offset, count: args.count };
     let read = ops::read::run(cx, &request).await;
-    let attributes = cached_attributes(cx, &node);
+    let attributes = data_attributes(cx, &node);
     let four::read::ReadOk { eof, data } = read.map_err(|status| failed(status, attributes))?;
     // Linux sizes the buffers of a mount by its first READ reply. If that had no attributes, a later one with attributes
     // fails with EIO.

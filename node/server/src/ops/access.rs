@@ -13,6 +13,7 @@ const BASE: u32 = access::READ | access::LOOKUP | access::MODIFY | access::EXTEN
 const XATTR: u32 = access::XATTR_READ | access::XATTR_WRITE | access::XATTR_LIST;
 
 pub(crate) fn run_now(cx: &mut Context<'_>, args: &AccessArgs) -> FastResult<AccessOk> {
+    cx.opens_nothing = true;
     let cached = cx.cached_access.take();
     let (Ok(requested), Ok(Node::File(node))) = (requested_bits(cx, args), cx.current()) else { return None };
     let rights = match cached.map(Ok).or_else(|| node.rights_now(&cx.credentials(node)))? {

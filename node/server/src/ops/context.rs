@@ -83,6 +83,8 @@ pub struct Context<'a> {
     pub(crate) is_encoding: bool,
     /// The current object's rights and attributes, reused while only ACCESS, GETATTR and GETFH follow.
     pub(crate) cached_access: Option<Box<AccessAndAttributes>>,
+    /// A GETATTR of the current object is no open, since it follows an ACCESS or describes data that is read next.
+    pub(crate) opens_nothing: bool,
     /// The file whose delegation this COMPOUND has returned, and the change attribute of the grant.
     pub(crate) returned_delegation: std::sync::OnceLock<(crate::state::StateKey, u64)>,
     /// The term of the node's lease in which the call arrived.
@@ -119,6 +121,7 @@ impl<'a> Context<'a> {
             out_of_line: None,
             is_encoding: false,
             cached_access: None,
+            opens_nothing: false,
             returned_delegation: std::sync::OnceLock::new(),
             term: server.mutations.lease.term(),
             admission: None,
@@ -165,6 +168,7 @@ impl<'a> Context<'a> {
     pub fn set_current(&mut self, node: Node) {
         self.is_too_weak = self.is_wrong_flavor(&node);
         self.current = Some(node);
+        self.opens_nothing = false;
         self.current_stateid = None;
     }
 

@@ -1,7 +1,7 @@
 //! GETATTR (RFC 8881 §18.7).
 
 use forebay_proto::nfs4::{
-    Attr, Bitmap, Fattr, Status,
+    Attr, Bitmap, Fattr, Op, Status,
     acl::{ACL, AclEntries},
     attr::KNOWS_REMOVED,
     ops::getattr::GetAttrArgs,
@@ -11,6 +11,8 @@ use forebay_vfs::{
     FileAttributes, FileKind,
     volume::{MaxAge, caching::Stateless},
 };
+
+use futures_util::future::join_all;
 
 use super::{Context, FastResult, acl, delegations, stateless};
 use crate::files::{ExportObject, Node, attributes, fast_attributes};
@@ -29,7 +31,7 @@ pub(crate) fn run_now(cx: &Context<'_>, args: &GetAttrArgs) -> FastResult<Fattr>
         Ok(mask) => mask,
         Err(status) => return Some(Err(status)),
     };
-    if args.attributes.has_number(ACL) || opened_by_cache(cx, &mask).is_some() {
+    if args.attributes.has_number(ACL) || opened(cx, &mask).is_some() {
         return None;
     }
     let fattr = encode_now(cx, &mask)?;
@@ -43,8 +45,10 @@ pub async fn run(cx: &Context<'_>, args: &GetAttrArgs) -> Result<Fattr, Status> 
     if let (true, Ok(node)) = (mask.has(Attr::SupportedAttrs), cx.file()) {
         Box::pin(node.revalidate_to_mount(cx.caller)).await?;
     }
-    if let Some(node) = opened_by_cache(cx, &mask) {
-        Box::pin(stateless::open(cx, node, Stateless::Cache)).await?;
+    match opened(cx, &mask) {
+        Some(node) if cx.opens_nothing => Box::pin(stateless::open(cx, node, Stateless::Cache)).await?,
+        Some(node) => Box::pin(stateless::open_by_getattr(cx, node, Stateless::Cache)).await?,
+        None => {}
     }
     let mut fattr = encode(cx, &mask).await?;
     if let (true, Ok(node)) = (args.attributes.has_number(ACL), cx.file()) {
@@ -61,12 +65,38 @@ pub async fn run(cx: &Context<'_>, args: &GetAttrArgs) -> Result<Fattr, Status> 
     Ok(fattr)
 }
 
-/// The current file, if the caller is another Forebay and the call has not validated it. That cache validates its clients'
-/// opens with GETATTR.
-fn opened_by_cache<'a>(cx: &'a Context<'_>, mask: &Bitmap) -> Option<&'a ExportObject> {
-    let node = mask.has(KNOWS_REMOVED).then(|| cx.file().ok())??;
-    let is_cached = node.kind() == FileKind::Regular && !node.volume().is_local();
-    (is_cached && node.volume().cached_attributes(&*node.file, MaxAge::Since(cx.began)).is_none()).then_some(node)
+/// Prepares a GETATTR of another Forebay, which `later` operations follow. Its COMPOUND may ask for many objects, whose checks
+/// would otherwise wait for each other. Errors are left to each object's own GETATTR.
+pub(crate) async fn prepare_for_cache(cx: &mut Context<'_>, later: &[Op]) {
+    cx.opens_nothing |= matches!(later.first(), Some(Op::Read(_) | Op::ReadPlus(_) | Op::ReadDir(_)));
+    let cx = &*cx;
+    let object = |pair: &[Op]| match pair {
+        [Op::PutFh(args), Op::GetAttr(_)] => cx.server.namespace.resolve_now(args.handle.as_bytes(), cx.caller)?.ok(),
+        _ => None,
+    };
+    let objects: Vec<_> = cx.current().ok().cloned().into_iter().chain(later.windows(2).filter_map(object)).collect();
+    let check = async |node: &Node| {
+        if let Node::File(node) = node
+            && node.checking_cache().is_some()
+        {
+            let _ = stateless::open_by_getattr(cx, node, Stateless::Cache).await;
+        }
+    };
+    if objects.len() > 1 {
+        join_all(objects.iter().map(check)).await;
+    }
+}
+
+/// The current object, if this GETATTR may open it and the call has not validated it. Clients open directories so, and
+/// another Forebay validates all its clients' opens so.
+fn opened<'a>(cx: &'a Context<'_>, mask: &Bitmap) -> Option<&'a ExportObject> {
+    let node = cx.file().ok()?;
+    let may_open = match node.kind() {
+        FileKind::Regular => mask.has(KNOWS_REMOVED) && !node.volume().is_local(),
+        FileKind::Directory => mask.has(Attr::Change) && !cx.opens_nothing && node.checking_cache().is_some(),
+        _ => false,
+    };
+    (may_open && node.volume().cached_attributes(&*node.file, MaxAge::Since(cx.began)).is_none()).then_some(node)
 }
 
 /// The fast path, for frequently requested attributes that are cached.

@@ -2,8 +2,10 @@
 
 use forebay_proto::nfs4::{Status, ops::lookup::LookupArgs};
 
+use forebay_vfs::volume::caching::Protocol;
+
 use super::{Context, FastResult};
-use crate::files::names;
+use crate::files::{names, namespace::Authority};
 
 pub(crate) fn run_now(cx: &mut Context<'_>, args: &LookupArgs) -> FastResult<()> {
     let found = match names::validate(&args.name).and_then(|name| Ok((name, cx.directory()?))) {
@@ -13,10 +15,10 @@ pub(crate) fn run_now(cx: &mut Context<'_>, args: &LookupArgs) -> FastResult<()>
     Some(found.map(|found| cx.set_current(found)))
 }
 
-pub async fn run(cx: &mut Context<'_>, args: &LookupArgs) -> Result<(), Status> {
+pub async fn run(cx: &mut Context<'_>, args: &LookupArgs, by: Protocol) -> Result<(), Status> {
     let name = names::validate(&args.name)?;
     let node = cx.directory()?;
-    let found = cx.server.namespace.lookup(node, name, cx.caller).await?;
+    let found = cx.server.namespace.lookup_with(Authority::Client(by), node, name, cx.caller).await?;
     cx.set_current(found);
     Ok(())
 }

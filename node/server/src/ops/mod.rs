@@ -162,7 +162,7 @@ pub(crate) async fn authorize(
 }
 
 pub(crate) async fn authorize_by_permission(cx: &Context<'_>, node: &ExportObject, access: u32) -> Result<(), Status> {
-    let rights = node.access(cx.caller).await?;
+    let rights = node.data_access(cx.caller).await?;
     let is_allowed = if access == share::ACCESS_READ { rights.read || rights.execute } else { rights.write };
     if is_allowed {
         return Ok(());

@@ -276,7 +276,7 @@ fn denied_access(rights: AccessMask, access: ShareBits) -> Option<Access> {
 
 async fn check_access(cx: &Context<'_>, node: &ExportObject, access: ShareBits) -> Result<(), Status> {
     let rights = match access & open::ACCESS_WRITE {
-        0 => node.access(cx.caller).await?,
+        0 => node.access_in_call(cx.caller, cx.began).await?,
         _ => node.access_to_write(cx.caller).await?,
     };
     match denied_access(rights, access) {

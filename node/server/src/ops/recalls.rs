@@ -264,7 +264,7 @@ pub(crate) fn recall_vanished(cx: &Context<'_>, put: Option<&FileHandle>) -> boo
     }
     let key = put.and_then(|handle| server.namespace.state_key(handle.as_bytes())).or(current.map(ExportObject::key));
     let Some(key) = key else { return false };
-    let is_readable = current.is_some_and(|node| matches!(node.attributes_now(), Some(Ok(_))));
+    let is_readable = current.is_some_and(|node| matches!(node.data_attributes_now(), Some(Ok(_))));
     let reason = if is_readable { RecallReason::Changed } else { RecallReason::Removed };
     let recalled = server.files.of(key).begin_recall(key, None, server.now()).unwrap_or_default();
     let is_holder = recalled.iter().any(|holder| Some(holder.client) == caller(cx));
@@ -299,7 +299,7 @@ async fn revalidate(server: &Arc<Server>, holder: DelegationInfo) {
     let exports = server.namespace.tree();
     let export = exports.exports().iter().find(|export| export.id() == node.export.id());
     let key = node.key();
-    let mut attrs = match node.attributes_now() {
+    let mut attrs = match node.data_attributes_now() {
         Some(attrs) => attrs,
         None => node.volume().attributes(user, &node.file).await,
     };

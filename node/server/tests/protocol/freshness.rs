@@ -31,10 +31,12 @@ const RO: bool = true;
 const A_WHILE: Duration = Duration::from_millis(1_100);
 const LARGE: usize = 3 << 20;
 
-/// Serves a quiet tree with `file`, `large` and `shot/out/frame`.
+/// Serves a quiet tree with `file`, `large` and `shot/out/frame`, also in an outage.
 async fn start(consistency: Consistency, read_only: bool) -> (Lab, Running) {
     let options = ExportOptions { read_only, delegations: Delegations::Read, ..no_squash() };
-    let cached = CachedOptions { policy: Policy::preset(consistency), readahead: 0, ..CachedOptions::default() };
+    let preset = Policy::preset(consistency);
+    let policy = Policy { serve_stale: preset.serve_stale.max(Duration::from_secs(60)), ..preset };
+    let cached = CachedOptions { policy, readahead: 0, ..CachedOptions::default() };
     let lab = Lab::new(vec![("/data", options)]).in_memory().cached(cached);
     lab.files().put("file", "one");
     lab.files().put("large", vec![1; LARGE]);
@@ -99,7 +101,9 @@ async fn locks_and_opens_for_writing_revalidate_under_every_policy() {
         let size = append(moment).await;
         let stateid = opened(&client, "file", BOTH).await;
         assert_eq!(size_of(&client, "data/file").await, size, "{consistency:?}: an open for writing");
-        for (offset, kind, pause) in [(0, LockType::Write, moment), (1, LockType::Read, A_WHILE)] {
+        for (offset, kind, pause) in
+            [(0, LockType::Write, moment), (1, LockType::Read, if consistency == DEFAULT { moment } else { A_WHILE })]
+        {
             let size = append(pause).await;
             done(&client, at_then("data/file", [lock(stateid, &offset.to_string(), kind, offset, 1)])).await;
             assert_eq!(size_of(&client, "data/file").await, size, "{consistency:?}: {kind:?}");
@@ -129,7 +133,6 @@ async fn getattr_of_another_cache_counts_as_an_open() {
     let client = running.client("a").await;
     size_of(&client, "data/file").await;
     lab.files().put("file", "one two");
-    sleep(A_WHILE).await;
     assert_eq!(size_of(&client, "data/file").await, Some(3));
     let replies = done(&client, at_then("data/file", [getattr(&[Attr::Size, KNOWS_REMOVED])])).await;
     assert_eq!(Attributes::from_fattr(&value!(replies, GetAttr)).unwrap().size, Some(7));
@@ -217,7 +220,7 @@ async fn nfs3_write_after_stale_attributes_fails_if_the_source_returns_with_anot
         if is_changed {
             size().await;
             assert_eq!(append(stale + 1).await, Some(nfs3::Status::Stale), "a write that was queued behind it");
-            sleep(Duration::from_secs(10)).await;
+            sleep(Duration::from_secs(11)).await;
         }
         assert_eq!(append(size().await).await, None, "after a new open");
         assert_eq!(lab.files().get("file"), if is_changed { "one two!" } else { "one!!" });
@@ -363,7 +366,7 @@ async fn another_cache_gets_current_attributes_in_every_nfs3_reply() {
             look().await;
             lab.files().put("shot/out/frame", "one two");
             sleep(A_WHILE).await;
-            assert_eq!(look().await, size, "{machine}, listing: {is_listing}");
+            assert_eq!(look().await, if is_listing { 7 } else { size }, "{machine}, listing: {is_listing}");
         }
     }
 }

@@ -16,6 +16,7 @@ mod compound;
 mod data;
 mod delegation_changes;
 mod delegations;
+mod exact_opens;
 mod exclusive;
 mod exports;
 mod freshness;

@@ -1,12 +1,14 @@
-//! Lets one user's revalidations share a COMPOUND while they wait for a slot.
+//! Lets the revalidations that are waiting share a COMPOUND.
 //!
-//! The first to wait leads a group, which is closed when it gets its slot. A member that the COMPOUND did not reach,
-//! because another failed or the leader was cancelled, makes a call of its own. Names are not grouped: many are missing,
-//! and each of those would end the COMPOUND.
+//! The first to wait leads a group, which is closed when it is sent. Requests for attributes alone are grouped whatever
+//! their users, and wait briefly if others are likely to follow. Those with ACCESS are grouped by user, while they wait for a slot.
+//! A member makes a call of its own if the COMPOUND is slow, has not reached it, or was refused. Names are not grouped:
+//! many are missing, and each of those would end the COMPOUND.
 
 use std::{
     collections::HashMap,
     sync::{Arc, Weak},
+    time::Duration,
 };
 
 use forebay_vfs::{
@@ -14,88 +16,164 @@ use forebay_vfs::{
     remote::{LookupOptions, LookupResult, LookupTarget, RequestContext},
 };
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::{
+    sync::{Notify, oneshot},
+    time::timeout,
+};
 
 use super::{Nfs4Source, lookup_batch::Capacity};
 use crate::counters::Kind;
 
 /// Servers run a COMPOUND's operations one after another, so a larger group would delay its members.
-const MEMBERS_MAX: usize = 32;
-/// PUTFH, GETATTR and ACCESS.
-const OPERATIONS_EACH: usize = 3;
+const OBJECTS_MAX: usize = 32;
+/// A group waits if this many are in flight, which the threads of one client rarely cause, or if one of its objects is.
+const IN_FLIGHT_MAX: usize = 24;
+/// It waits until it is full or another returns, and at most for the round-trip time divided by this.
+const WAIT_DIVISOR: u32 = 4;
+/// A group that takes this many round trips plus this time may contain a file that the server holds up.
+const SLOW_ROUND_TRIPS: u32 = 4;
+const SLOW_SLACK: Duration = Duration::from_millis(250);
 
 type Reply = Result<LookupResult, SourceError>;
-type Members = Mutex<Vec<(LookupTarget, oneshot::Sender<Reply>)>>;
-/// The user, and whether the access mask is wanted.
-type Key = (Credentials, bool);
+type Members = Vec<(ObjectId, Vec<oneshot::Sender<Reply>>)>;
+/// The user, if the access mask is wanted.
+type Key = Option<Credentials>;
 
-/// The groups that accept members.
 #[derive(Debug, Default)]
-pub(super) struct Groups(Mutex<HashMap<Key, Weak<Members>>>);
+struct Group {
+    members: Mutex<Members>,
+    filled: Notify,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Groups {
+    /// The groups that accept members.
+    open: Mutex<HashMap<Key, Weak<Group>>>,
+    /// The objects of each group in flight.
+    sent: Mutex<Vec<Arc<[LookupTarget]>>>,
+    returned: Notify,
+}
+
+/// Counts a group as in flight until it is dropped.
+struct InFlight<'a>(&'a Groups, Arc<[LookupTarget]>);
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        self.0.sent.lock().retain(|targets| !Arc::ptr_eq(targets, &self.1));
+        self.0.returned.notify_waiters();
+    }
+}
 
 /// A group's leader. Dropping it closes the group.
 struct Leader<'a> {
     groups: &'a Groups,
     key: Key,
-    members: Arc<Members>,
+    group: Arc<Group>,
 }
 
 impl Groups {
-    /// Adds a target to a group of fewer than `max`, or to a new one, which the caller leads.
-    fn join(&self, key: Key, target: LookupTarget, max: usize) -> (oneshot::Receiver<Reply>, Option<Leader<'_>>) {
+    /// Adds an object to a group of at most `max`, or to a new one, which the caller leads.
+    fn join(&self, key: Key, id: ObjectId, max: usize) -> (oneshot::Receiver<Reply>, Option<Leader<'_>>) {
         let (sender, receiver) = oneshot::channel();
-        let mut groups = self.0.lock();
-        if let Some(members) = groups.get(&key).and_then(Weak::upgrade).filter(|members| members.lock().len() < max) {
-            members.lock().push((target, sender));
-            return (receiver, None);
+        let mut open = self.open.lock();
+        if let Some(group) = open.get(&key).and_then(Weak::upgrade) {
+            let mut members = group.members.lock();
+            if let Some((_, senders)) = members.iter_mut().find(|(member, _)| *member == id) {
+                senders.push(sender);
+                return (receiver, None);
+            }
+            if members.len() < max {
+                members.push((id, vec![sender]));
+                return (receiver, None);
+            }
+            group.filled.notify_one();
         }
-        let members = Arc::new(Mutex::new(vec![(target, sender)]));
-        groups.insert(key.clone(), Arc::downgrade(&members));
-        (receiver, Some(Leader { groups: self, key, members }))
+        let group = Arc::new(Group { members: Mutex::new(vec![(id, vec![sender])]), filled: Notify::new() });
+        open.insert(key.clone(), Arc::downgrade(&group));
+        (receiver, Some(Leader { groups: self, key, group }))
     }
 }
 
 impl Leader<'_> {
-    fn close(self) -> (Vec<LookupTarget>, Vec<Option<oneshot::Sender<Reply>>>) {
-        let members = self.members.clone();
+    async fn until_due(&self, round_trip: impl FnOnce() -> Duration) {
+        // One call may check a directory and a file.
+        tokio::task::yield_now().await;
+        let returned = self.groups.returned.notified();
+        if self.is_contended() {
+            tokio::select! {
+                _ = timeout(round_trip() / WAIT_DIVISOR, returned) => {}
+                () = self.group.filled.notified() => {}
+            }
+        }
+    }
+
+    fn is_contended(&self) -> bool {
+        let (members, sent) = (self.group.members.lock(), self.groups.sent.lock());
+        let is_member = |target: &LookupTarget| {
+            members.iter().any(|(id, _)| matches!(target, LookupTarget::Object(it) if it == id))
+        };
+        sent.len() >= IN_FLIGHT_MAX || sent.iter().any(|targets| targets.iter().any(is_member))
+    }
+
+    fn close(self) -> Members {
+        let group = self.group.clone();
         drop(self);
-        let members = std::mem::take(&mut *members.lock());
-        members.into_iter().map(|(target, sender)| (target, Some(sender))).unzip()
+        std::mem::take(&mut *group.members.lock())
     }
 }
 
 impl Drop for Leader<'_> {
     fn drop(&mut self) {
-        let mut groups = self.groups.0.lock();
-        if groups.get(&self.key).is_some_and(|open| open.as_ptr() == Arc::as_ptr(&self.members)) {
-            groups.remove(&self.key);
+        let mut open = self.groups.open.lock();
+        if open.get(&self.key).is_some_and(|group| group.as_ptr() == Arc::as_ptr(&self.group)) {
+            open.remove(&self.key);
+        }
+    }
+}
+
+/// Whether a reply answers every member who has asked for its object.
+fn is_conclusive(reply: &Reply, access: bool) -> bool {
+    match reply {
+        // A call of its own repeats an ACCESS that the server has delayed.
+        Ok(LookupResult { object: Ok(object), .. }) => !access || object.access.is_some(),
+        // The server may have refused only the leader's user.
+        Ok(LookupResult { object: Err(error), .. }) | Err(error) => {
+            access || matches!(error, SourceError::Stale | SourceError::BadHandle)
         }
     }
 }
 
 impl Nfs4Source {
-    /// Looks up an object in a group, if no slot is free. `None` means that the caller has to make its own call.
+    /// Looks up an object in a group. `None` means that the caller has to make its own call.
     pub(super) async fn lookup_in_group(&self, by: &RequestContext, id: &ObjectId, access: bool) -> Option<Reply> {
         let session = self.engine.session.borrow().clone()?;
         let class = self.engine.share.class(Kind::Look, 0, false);
-        if !session.scheduler.must_wait(class) {
+        if access && !session.scheduler.must_wait(class) {
             return None;
         }
         let capacity = Capacity::of(&session);
-        let max = (capacity.operations / OPERATIONS_EACH).min(MEMBERS_MAX);
-        let (reply, leader) = self.groups.join((by.user.clone(), access), LookupTarget::Object(*id), max);
+        // PUTFH, GETATTR and ACCESS.
+        let max = (capacity.operations / (2 + usize::from(access))).min(OBJECTS_MAX);
+        let (reply, leader) = self.groups.join(access.then(|| by.user.clone()), *id, max);
         if let Some(leader) = leader {
+            let round_trip = || self.engine.flow.load().round_trip;
+            if !access {
+                leader.until_due(round_trip).await;
+            }
             let slot = session.acquire_slot(class).await.ok()?;
-            let (targets, mut senders) = leader.close();
+            let mut members = leader.close();
+            let targets: Arc<[_]> = members.iter().map(|(id, _)| LookupTarget::Object(*id)).collect();
+            self.groups.sent.lock().push(targets.clone());
+            let _in_flight = InFlight(&self.groups, targets.clone());
             let want = LookupOptions { access, ..LookupOptions::default() };
-            for (index, result) in self.lookup_on_slot(by, &targets, want, (slot, capacity)).await {
-                // A call of its own repeats an ACCESS that the server has delayed.
-                let lacks_access =
-                    matches!(&result, Ok(LookupResult { object: Ok(it), .. }) if access && it.access.is_none());
-                if let Some(sender) = senders[index].take().filter(|_| !lacks_access) {
-                    // The member may have been cancelled.
-                    let _ = sender.send(result);
-                }
+            let results = self.lookup_on_slot(by, &targets, want, (slot, capacity));
+            let results = match targets.len() {
+                1 => results.await,
+                _ => timeout(SLOW_ROUND_TRIPS * round_trip() + SLOW_SLACK, results).await.ok()?,
+            };
+            for (index, result) in results.into_iter().filter(|(_, result)| is_conclusive(result, access)) {
+                // A member may have been cancelled.
+                members[index].1.drain(..).for_each(|sender| drop(sender.send(result.clone())));
             }
         }
         reply.await.ok()

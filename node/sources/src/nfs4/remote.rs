@@ -6,7 +6,10 @@ use forebay_vfs::{
     ObjectId, SourceError,
     acl::AclModel,
     referral::Referral,
-    remote::{Answer, Change, Changed, Health, OpenPin, Query, RemoteSource, RequestContext, SourceLoad},
+    remote::{
+        Answer, Change, Changed, Health, LookupOptions, LookupTarget, OpenPin, Query, RemoteSource, RequestContext,
+        SourceLoad,
+    },
 };
 
 use super::{Nfs4Source, opens};
@@ -83,6 +86,10 @@ impl RemoteSource for Nfs4Source {
 
     async fn mutate(&self, by: &RequestContext, change: Change<'_>) -> Result<Changed, SourceError> {
         self.send_change(by, change).await
+    }
+
+    fn packs(&self, query: &Query) -> bool {
+        matches!(query, Query::Lookup(LookupTarget::Object(_), LookupOptions { access: false, read: 0, .. }))
     }
 
     async fn answers(&self, insists: bool) -> Option<bool> {

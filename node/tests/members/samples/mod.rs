@@ -169,6 +169,9 @@ impl Sample {
         }
         let pinned = succeed(&farm, 0, &["check", "--files", "/long/large"]);
         assert!(pinned.lines().any(|line| line.starts_with("yes")), "{pinned}");
+        if self.release == "fa1b36be" {
+            self.check_finalisation(&farm, &session, &handles[0]).await;
+        }
         self.check_backup(&mut farm, &manifest, &handles).await;
     }
 
@@ -198,6 +201,36 @@ impl Sample {
         let denied = forebay_fixtures::retry(&other, &[Status::Grace, Status::Delay], || test().to_vec()).await;
         assert_eq!(denied.last().map(OpReply::status), Some(Status::Denied));
         holder
+    }
+
+    /// Opens become exact at the finalisation, unless the operator keeps the second.
+    async fn check_finalisation(self, farm: &Farm, session: &Session, file: &FileHandle) {
+        let is_checked = async || {
+            let checks = || farm.metric(0, "forebay_checks_total{export=\"/short\",result=\"repeated\"}");
+            let before = checks();
+            done(session, [ops::putfh(file), ops::open_fh("o", ops::READ, 0)]).await;
+            done(session, [ops::putfh(file), ops::open_fh("o", ops::READ, 0)]).await;
+            checks() > before
+        };
+        assert!(!is_checked().await);
+        assert!(succeed(farm, 0, &["upgrade", "status"]).contains("\n  /short\n"));
+        let (refused, remedy): (&[&str], _) = match self.nodes {
+            1 => (&["upgrade", "finalize", "--one-second"], "add policy=one-second,serve_stale=60"),
+            _ => (&["export", "set", "/short", "policy=one-second"], "`forebay upgrade finalize`"),
+        };
+        let refusal = command(farm, 0, refused).output().unwrap();
+        assert!(!refusal.status.success() && String::from_utf8_lossy(&refusal.stderr).contains(remedy), "{refusal:?}");
+        let keeps_second = self.nodes > 1 && self.formed_by.is_none();
+        let arguments = ["upgrade", "finalize", "--one-second"];
+        assert!(succeed(farm, 0, &arguments[..2 + usize::from(keeps_second)]).contains("\n  /short\n"));
+        if keeps_second {
+            let (_, options) = exports(farm, 0).unwrap().into_iter().find(|(name, _)| name == "/short").unwrap();
+            assert!(options.join(",").contains("policy=one-second,serve_stale=60"), "{options:?}");
+            // The reply to a change waits until it is applied, and so is the finalisation.
+            succeed(farm, 0, &["export", "set", "/long", "slots=9"]);
+            return assert!(!is_checked().await);
+        }
+        tokio::time::timeout(forebay_fixtures::HANG_TIMEOUT, async { while !is_checked().await {} }).await.unwrap();
     }
 
     async fn check_backup(self, farm: &mut Farm, manifest: &Manifest, handles: &[FileHandle]) {

@@ -9,7 +9,7 @@ use std::{
 use async_trait::async_trait;
 
 use super::{EntrySink, ListLimits, Object, Volume};
-use crate::{Credentials, FileAttributes, SourceError, Time, remote::OpenPin};
+use crate::{AccessMask, Credentials, FileAttributes, SourceError, Time, remote::OpenPin};
 
 type Result<T> = std::result::Result<T, SourceError>;
 
@@ -32,12 +32,31 @@ pub trait CachingVolume: Send + Sync {
         kind: LockKind,
     ) -> Result<Option<Box<dyn OpenPin>>>;
 
-    /// Revalidates a file for a call that `began` then, and may open it without an OPEN.
+    /// Whether calls that may be opens ask the source.
+    fn checks_opens(&self) -> bool;
+
+    /// Asks the source about a directory, if the policy requires that of a GETATTR that `began` then.
+    async fn open_directory(&self, user: &Credentials, dir: &Arc<dyn Object>, began: Instant) -> Result<()>;
+
+    /// As [`Volume::lookup`], for a client's LOOKUP, which may be an open.
+    async fn lookup_for_client(
+        &self,
+        user: &Credentials,
+        dir: &Arc<dyn Object>,
+        name: &[u8],
+        by: Protocol,
+    ) -> Result<Arc<dyn Object>>;
+
+    /// The permissions for a READ or WRITE without an open, if they are within the timeout of the file's data.
+    fn data_access_now(&self, user: &Credentials, file: &dyn Object) -> Option<AccessMask>;
+
+    /// Revalidates a file for a call that `began` then, and may open it without an OPEN. Of such calls, only a GETATTR asks
+    /// the source here.
     async fn open_statelessly(
         &self,
         user: &Credentials,
         file: &Arc<dyn Object>,
-        by: Stateless,
+        by_getattr: (Stateless, bool),
         began: Instant,
     ) -> Result<StatelessOpen>;
 
@@ -75,6 +94,13 @@ pub enum Client {
 pub enum LockKind {
     Shared,
     Exclusive,
+}
+
+/// The version of NFS that a client speaks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    Nfs3,
+    Nfs4,
 }
 
 /// A caller that opens files without an OPEN, and trusts the attributes in any reply.

@@ -5,9 +5,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 use forebay_cluster::{
     control::Topic,
+    membership::version_of_peer,
     rpc::{self, Empty, Postcard, Rpc, Service},
 };
-use forebay_meta::state::NodeId;
+use forebay_meta::state::{BASE_VERSION, NodeId};
 use forebay_store::{ChunkKey, ResidentChunk};
 use serde::{Deserialize, Serialize};
 
@@ -36,6 +37,10 @@ impl Transfers {
     pub(super) async fn repeat_ram_offer(&self, to: NodeId, offered: &[Offered]) {
         let in_ram = offered.iter().filter(|it| it.claim == IN_RAM);
         let chunks: Vec<_> = in_ram.map(|it| (it.file, it.version, it.index, it.length, it.expires)).collect();
+        let is_previous = |version| version == BASE_VERSION;
+        if chunks.is_empty() || !version_of_peer(&**self.coherence.control(), to).await.is_ok_and(is_previous) {
+            return;
+        }
         for chunks in chunks.chunks(RAM_OFFER_CHUNKS) {
             let offer = RamOffer { epoch: self.coherence.epoch(), chunks: chunks.to_vec() };
             if rpc::call(&**self.coherence.control(), to, &offer).await.is_err() {

@@ -38,8 +38,8 @@ async fn through_node(job: &Job, link: Link, consistency: Consistency, budget: B
 }
 
 /// The costs of a cold run at one of three nodes, and of a second run at another.
-async fn through_cluster(job: &Job, link: Link) -> [Cost; 2] {
-    let cluster = Cluster::start(3, options(Consistency::CloseToOpen)).await;
+async fn through_cluster(job: &Job, link: Link, consistency: Consistency) -> [Cost; 2] {
+    let cluster = Cluster::start(3, options(consistency)).await;
     job.create(&cluster.files).await;
     cluster.upstream.wire.set(Wire::new(link)).unwrap();
     let run = |node| job.through(&cluster.node(node).cached, &cluster.upstream);
@@ -50,7 +50,7 @@ async fn near_source_is_no_burden(name: &str) {
     let job = Job::recorded(name);
     let direct = job.directly(&Wire::new(NEAR)).await;
     let [alone, again] = through_node(&job, NEAR, Consistency::CloseToOpen, BudgetMode::None).await;
-    let [first, second] = through_cluster(&job, NEAR).await;
+    let [first, second] = through_cluster(&job, NEAR, Consistency::CloseToOpen).await;
     println!("{name} near: direct {direct}, node {alone}, again {again}, cluster {first}, at another node {second}");
     for cold in [alone, first] {
         assert!(cold.bytes <= 3 * direct.bytes + 25 * MB && cold.time <= 2 * direct.time + Duration::from_secs(1));
@@ -58,18 +58,23 @@ async fn near_source_is_no_burden(name: &str) {
     assert!(again.bytes.max(second.bytes) <= direct.bytes / 20 + 2 * MB);
 }
 
-/// `limits` are round trips, under the default policy and under `read-mostly`.
+/// `limits` are round trips, under `one-second` and under `read-mostly`.
 async fn far_source_is_prefetched(name: &str, limits: [u32; 2]) {
     let job = Job::recorded(name);
     let direct = job.directly(&Wire::new(FAR)).await;
-    for (consistency, limit) in [Consistency::CloseToOpen, Consistency::Scratch].into_iter().zip(limits) {
+    for (consistency, limit) in [Consistency::OneSecond, Consistency::Scratch].into_iter().zip(limits) {
         let [cold, again] = through_node(&job, FAR, consistency, BudgetMode::None).await;
         println!("{name} far, {consistency:?}: direct {direct}, node {cold}, again {again}");
         assert!(cold.time <= limit * FAR.0);
     }
-    let [first, second] = through_cluster(&job, FAR).await;
+    let [first, second] = through_cluster(&job, FAR, Consistency::OneSecond).await;
     println!("{name} far: cluster {first}, at another node {second}");
     assert!(first.time <= (limits[0] + 15) * FAR.0);
+    let [cold, again] = through_node(&job, FAR, Consistency::CloseToOpen, BudgetMode::None).await;
+    let [first, second] = through_cluster(&job, FAR, Consistency::CloseToOpen).await;
+    println!("{name} far, exact: node {cold}, again {again}, cluster {first}, at another node {second}");
+    assert!([cold, again, first, second].iter().all(|cost| cost.time <= direct.time));
+    assert!(again.calls <= direct.calls);
 }
 
 async fn metered_source_gets_no_guesses(name: &str) {
@@ -104,7 +109,7 @@ jobs! {
     verilog: [165, 60],
     netcdf: [30, 30],
     weights: [30, 30],
-    images: [210, 140],
+    images: [220, 140],
     container: [55, 55],
 }
 

@@ -20,7 +20,10 @@ use forebay_fixtures::{
 use forebay_store::parts::BLOCK;
 use forebay_vfs::{
     SourceError,
-    volume::{Object, Volume},
+    volume::{
+        Object, Volume,
+        caching::{CachingVolume, Protocol},
+    },
 };
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use parking_lot::Mutex;
@@ -158,6 +161,9 @@ impl Client {
         let name = name.as_bytes();
         let object = match &call.kind[..] {
             "state" => return Ok(0),
+            "lookup" if volume.checks_opens() => {
+                volume.lookup_for_client(user, &self.handle(dir), name, Protocol::Nfs4).await?
+            }
             "lookup" => match volume.lookup_now(user, &*self.handle(dir), name) {
                 Some(found) => found?,
                 None => volume.lookup(user, &self.handle(dir), name).await?,
@@ -172,6 +178,9 @@ impl Client {
         match &call.kind[..] {
             "reopen" => volume.refresh_to_open(user, &object).await?,
             "access" => _ = volume.access(user, &object).await?,
+            "getattr" if object.kind() == forebay_vfs::FileKind::Directory && volume.checks_opens() => {
+                volume.open_directory(user, &object, Instant::now()).await?;
+            }
             "getattr" => _ = volume.attributes(user, &object).await?,
             "list" => self.list(&call.path, &object).await?,
             "read" => {

@@ -154,7 +154,7 @@ async fn lapsed_peer_lease_does_not_bypass_cached_data() {
 #[apply(in_virtual_time)]
 async fn clients_of_all_nodes_share_their_misses_at_the_file_owner() {
     const ROUND_TRIP: std::time::Duration = std::time::Duration::from_millis(70);
-    let (cluster, who) = (Cluster::start(3, options(Consistency::CloseToOpen)).await, superuser());
+    let (cluster, who) = (Cluster::start(3, options(Consistency::OneSecond)).await, superuser());
     cluster.files.put("small", pattern(200 << 10));
     tokio::time::sleep(std::time::Duration::from_millis(2_100)).await;
     cluster.upstream.delay_us.store(ROUND_TRIP.as_micros() as u64, Ordering::Relaxed);

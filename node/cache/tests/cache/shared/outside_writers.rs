@@ -96,7 +96,7 @@ async fn version_seen_in_a_listing_is_served_by_all_nodes() {
 
 #[apply(in_virtual_time)]
 async fn listing_revalidates_granted_files_and_leaves_them_subject_to_invalidation() {
-    let cluster = cluster_with(Consistency::CloseToOpen, b"old").await;
+    let cluster = cluster_with(Consistency::OneSecond, b"old").await;
     let (lister, user) = (cluster.node(1), superuser());
     lister.cached.set_prefetching(false);
     let open = async |name: &str| lister.cached.lookup_to_open(&user, &lister.root, name.as_bytes()).await.unwrap();
@@ -182,5 +182,39 @@ async fn change_behind_a_nodes_mutation_is_hidden_from_no_other_node() {
             let missing = Some(SourceError::Errno(libc::ENOENT));
             assert_eq!(found.err(), missing, "{:?} after a removal at node {remover}", other.id);
         }
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn every_node_opens_the_current_file_with_one_call() {
+    let cluster = cluster_with(Consistency::CloseToOpen, b"old").await;
+    let (who, nodes) = (superuser(), || (1..=3).map(|id| cluster.node(id)));
+    let open = async |member: &Member, name: &str, file: Option<&Arc<CachedFile>>| match file {
+        Some(file) => member.cached.refresh_to_open(&who, file).await.map(|()| file.clone()).unwrap(),
+        None => member.cached.lookup_to_open(&who, &member.root, name.as_bytes()).await.unwrap().0,
+    };
+    for (name, member) in names().flat_map(|name| nodes().map(move |member| (name.clone(), member))) {
+        let file = open(member, &name, None).await;
+        sleep(Duration::from_millis(1100)).await;
+        for by_handle in [None, Some(&file)] {
+            cluster.upstream.take_calls();
+            open(member, &name, by_handle).await;
+            member.cached.access(&who, &file).await.unwrap();
+            assert_eq!(read(member, &file, 0).await.0, "old");
+            assert_eq!(cluster.upstream.calls(), 1, "{name} at {:?}", member.id);
+        }
+    }
+    for (round, name) in names().flat_map(|name| (0..12).map(move |round| (round, name.clone()))) {
+        let (member, content) = (cluster.node(round % 3 + 1), "x".repeat(round as usize + 1));
+        let known = open(member, &name, None).await;
+        // Half of the changes replace the file, which only its name shows.
+        let is_replaced = round % 2 == 0;
+        if is_replaced {
+            cluster.files.rename(&name, &format!("{name}.{round}"));
+        }
+        cluster.files.put(&name, &content);
+        let file = open(member, &name, Some(&known).filter(|_| !is_replaced)).await;
+        assert_eq!(read(member, &file, 0).await.0, content, "{name}, round {round}");
+        sleep(Duration::from_secs(if round % 4 == 0 { 3 } else { 0 })).await;
     }
 }

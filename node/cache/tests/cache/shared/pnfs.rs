@@ -105,8 +105,9 @@ impl NfsServers {
                 ThisNode { me: node, epoch, plane: meta.clone(), control: transport.clone(), answerers: handlers };
             let (sources, registry) = (Arc::new(Unfenced), member.coherence.clone());
             let parts = |_| ClusterParts { sources, registry, links: None, client_address: Some(address) };
-            let server =
-                Server::in_cluster(&this, vec![export], ServerOptions::default(), Security::default(), parts).unwrap();
+            let (server, _) =
+                Server::in_cluster(&this, ServerOptions::default(), Security::default(), parts, drop).unwrap();
+            server.namespace.replace_withholding(vec![Arc::new(export)], &[]).unwrap();
             tokio::spawn(listener::serve(server, socket, drain.clone()));
             addresses.push(address);
         }

@@ -294,7 +294,7 @@ async fn frequently_listed_directory_is_served_without_source_calls() {
 async fn partitioned_node_serves_cached_data_only_if_configured() {
     for (on_partition, serves) in [(OnPartition::Refuse, false), (OnPartition::Serve, true)] {
         let base = options(Consistency::CloseToOpen);
-        let policy = Policy { on_partition, ..base.policy };
+        let policy = Policy { on_partition, serve_stale: Duration::from_secs(60), ..base.policy };
         let cluster = Cluster::start(3, CachedOptions { policy, ..base }).await;
         cluster.files.put("file", b"12345678");
         let (by, member) = (superuser(), cluster.node(1));

@@ -60,13 +60,13 @@ async fn open_revalidates_within_attribute_timeout() {
     tokio::time::sleep(Duration::from_millis(1100)).await;
     bench.files.put("f", "two!");
     let file = bench.lookup("f").await.unwrap();
-    assert_eq!(bench.size(&file).await, 3, "without an open, the attribute timeout applies");
+    assert_eq!(bench.read(&file, 0, 9).await, "one", "without an open, the attribute timeout applies");
     assert_eq!(bench.cat("f").await, "two!");
 }
 
 #[apply(in_virtual_time)]
 async fn opens_within_one_second_share_one_revalidation() {
-    let bench = Bench::new(Consistency::CloseToOpen).await;
+    let bench = Bench::new(Consistency::OneSecond).await;
     bench.files.put("f", vec![1; 4096]);
     bench.settle().await;
     assert_eq!(bench.cat("f").await.len(), 4096);

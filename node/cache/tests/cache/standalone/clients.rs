@@ -15,7 +15,8 @@ use forebay_proto::{
 use tokio::time::{sleep, timeout};
 
 fn lab() -> Lab {
-    let policy = Policy { acregmin: Duration::from_secs(60), ..Policy::preset(Consistency::CloseToOpen) };
+    let minute = Duration::from_secs(60);
+    let policy = Policy { acregmin: minute, serve_stale: minute, ..Policy::preset(Consistency::CloseToOpen) };
     Lab::default().in_memory().cached(CachedOptions { policy, ..CachedOptions::default() })
 }
 

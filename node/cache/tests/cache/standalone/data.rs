@@ -11,7 +11,7 @@ const MIB: usize = 1 << 20;
 
 #[apply(in_virtual_time)]
 async fn a_small_file_costs_one_round_trip_cold_and_none_warm() {
-    let bench = Bench::new(Consistency::CloseToOpen).await;
+    let bench = Bench::new(Consistency::OneSecond).await;
     bench.files.put("f", pattern(20_000));
     bench.settle().await;
     assert_eq!(bench.cat("f").await, pattern(20_000));
@@ -66,7 +66,7 @@ async fn sequential_reads_trigger_read_ahead() {
 
 #[apply(in_virtual_time)]
 async fn concurrent_opens_of_one_file_are_coalesced() {
-    let bench = Bench::new(Consistency::CloseToOpen).await;
+    let bench = Bench::new(Consistency::OneSecond).await;
     bench.files.put("f", pattern(4096));
     bench.settle().await;
     bench.upstream.delay_us.store(5000, Ordering::Relaxed);

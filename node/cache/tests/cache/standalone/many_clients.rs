@@ -27,7 +27,8 @@ use tokio::time::sleep;
 
 const ROUND_TRIP: Duration = Duration::from_millis(70);
 const SIZE: usize = 200 << 10;
-const POLICIES: [Consistency; 3] = [Consistency::Scratch, Consistency::CloseToOpen, Consistency::Strict];
+const POLICIES: [Consistency; 4] =
+    [Consistency::Scratch, Consistency::OneSecond, Consistency::CloseToOpen, Consistency::Strict];
 
 /// A cache as a node builds it, without prefetching, over a distant source with a file and a symbolic link.
 struct Farm {
@@ -134,7 +135,15 @@ async fn every_read_only_call_is_shared_under_every_policy() {
         let crowd = cost(policy, call, &vec![superuser(); 200]).await;
         // An open by name brings only the start of a file whose size is unknown.
         let is_fetched_once = crowd.2 == bytes || call == "open by name" && crowd.2 <= bytes + SIZE as u64;
-        if crowd.0 != expected || crowd.1 > 3 * calls || !is_fetched_once || crowd.3 > 2 * alone + ROUND_TRIP / 10 {
+        // A check follows the first request for an unknown name or file, which may bring data for all.
+        let is_checked =
+            policy == Consistency::CloseToOpen && ["open of a missing name", "open by handle"].contains(&call);
+        let first_request = if is_checked { ROUND_TRIP } else { Duration::ZERO };
+        if crowd.0 != expected
+            || crowd.1 > (3 + u64::from(policy == Consistency::CloseToOpen)) * calls
+            || !is_fetched_once
+            || crowd.3 > 2 * alone + ROUND_TRIP / 10 + first_request
+        {
             failures.push(format!("{policy:?}, {call}: {crowd:?}, but alone {:?}", (expected, calls, bytes, alone)));
         }
     }

@@ -120,7 +120,7 @@ fn periods(began: Instant) -> u64 {
 
 #[apply(in_virtual_time)]
 async fn opens_in_listing_order_are_prefetched_in_batches() {
-    let client = Client::start(Consistency::CloseToOpen, &files(1, 300)).await;
+    let client = Client::start(Consistency::OneSecond, &files(1, 300)).await;
     let began = Instant::now();
     let paths: Vec<_> = client.list("tree/d0").await.into_iter().map(|(path, _)| path).collect();
     client.calls().await;
@@ -131,7 +131,7 @@ async fn opens_in_listing_order_are_prefetched_in_batches() {
 
 #[apply(in_virtual_time)]
 async fn opens_in_any_order_are_prefetched_unless_that_is_disabled() {
-    for consistency in [Consistency::Scratch, Consistency::CloseToOpen] {
+    for consistency in [Consistency::Scratch, Consistency::OneSecond] {
         let paths = files(2, 100);
         let client = Client::start(consistency, &paths).await;
         let began = Instant::now();
@@ -151,7 +151,7 @@ async fn opens_in_any_order_are_prefetched_unless_that_is_disabled() {
 #[apply(in_virtual_time)]
 async fn unpredictable_opens_are_validated_by_listing_their_directory_and_still_see_changes() {
     let paths = files(1, 200);
-    let policy = Policy::preset(Consistency::CloseToOpen);
+    let policy = Policy::preset(Consistency::OneSecond);
     let client = Client::with(policy, &paths).await;
     client.cat_all(&paths).await;
     client.bench.files.put(&paths[3], "changed");
@@ -174,7 +174,7 @@ async fn single_open_costs_no_speculation() {
 
 #[apply(in_virtual_time)]
 async fn repeated_job_is_predicted_after_expiry_and_for_another_user() {
-    for consistency in [Consistency::Scratch, Consistency::CloseToOpen] {
+    for consistency in [Consistency::Scratch, Consistency::OneSecond] {
         // With one file in each directory, only the history can help.
         let paths = files(100, 1);
         let mut client = Client::start(consistency, &paths).await;
@@ -376,7 +376,7 @@ async fn congested_source_gets_no_speculation() {
 
 #[apply(in_virtual_time)]
 async fn waits_are_attributed_to_their_cause() {
-    let client = Client::start(Consistency::CloseToOpen, &files(1, 1)).await;
+    let client = Client::start(Consistency::OneSecond, &files(1, 1)).await;
     let mut before = client.bench.cached.waits();
     let mut grown = || {
         let now = client.bench.cached.waits();

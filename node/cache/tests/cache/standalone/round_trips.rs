@@ -90,7 +90,7 @@ async fn change_attribute_changes_when_an_expiry_reveals_a_hidden_change() {
 
 #[apply(in_virtual_time)]
 async fn opens_in_a_busy_directory_still_share_a_revalidation() {
-    let bench = bench(Consistency::CloseToOpen).await;
+    let bench = bench(Consistency::OneSecond).await;
     for number in 0..4 {
         remove(&bench, &number.to_string()).await;
         sleep(Duration::from_millis(1500)).await;

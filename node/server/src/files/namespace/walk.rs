@@ -3,7 +3,7 @@ use std::sync::{Arc, Weak, atomic::Ordering};
 
 use async_trait::async_trait;
 use forebay_proto::nfs4::Status;
-use forebay_vfs::{SourceError, referral::Referral};
+use forebay_vfs::{FileKind, SourceError, referral::Referral, volume::caching::Protocol};
 
 use super::{Namespace, Node};
 use crate::files::{
@@ -22,6 +22,8 @@ pub trait ReferralFollower: Send + Sync + std::fmt::Debug {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Authority {
     Caller,
+    /// The caller's, for its LOOKUP, which may be an open.
+    Client(Protocol),
     /// Nobody's, as with the lookups of a mount daemon.
     MountDaemon,
 }
@@ -128,6 +130,8 @@ impl Namespace {
             return None;
         }
         let file = match node.lookup_now(caller, name)? {
+            // The client may open any other object without a further call.
+            Ok(file) if file.kind() != FileKind::Regular && node.checking_cache().is_some() => return None,
             Ok(file) => file,
             Err(SourceError::MOVED) => return None,
             Err(error) => return Some(Err(error.into())),
@@ -163,7 +167,7 @@ impl Namespace {
                 false => None,
             };
             if let Some(child) = child.as_ref().filter(|child| self.tree().is_mount_point(child)) {
-                if authority == Authority::Caller && !dir.access(caller).await?.execute {
+                if authority != Authority::MountDaemon && !dir.access(caller).await?.execute {
                     return Err(Status::Access);
                 }
                 return match child {
@@ -177,6 +181,7 @@ impl Namespace {
             }
             let found = match authority {
                 Authority::Caller => dir.lookup(caller, name).await,
+                Authority::Client(by) => dir.lookup_for_client(caller, name, by).await,
                 Authority::MountDaemon => Box::pin(dir.lookup_unsquashed(name)).await,
             };
             match (found, child) {

@@ -98,6 +98,40 @@ async fn waiting_revalidations_of_one_user_share_a_compound_and_survive_a_stale_
 }
 
 #[tokio::test]
+async fn checks_share_a_compound_whatever_their_files_and_users() {
+    let bench = Bench::new().await;
+    let files = private_files(&bench, 10).await;
+    let before = bench.proxy.records();
+    let checks = (0..200).map(async |uid: u32| {
+        let file = files[uid as usize % files.len()];
+        let result =
+            bench.source.lookup_attributes(&user(uid), &LookupTarget::Object(file), LookupOptions::default()).await;
+        assert_eq!(result.unwrap().object.map(|object| (object.id, object.access)), Ok((file, None)));
+    });
+    join_all(checks).await;
+    // One, and possibly a renewal of the lease.
+    assert!(bench.proxy.records() - before <= 2, "{} calls", bench.proxy.records() - before);
+}
+
+#[tokio::test]
+async fn delayed_file_holds_up_no_other_check() {
+    let bench = Bench::new().await;
+    let files = private_files(&bench, 10).await;
+    let delayed = files[0];
+    let (_link, source) = edited(&bench, move |op| delay(op, delayed)).await;
+    let check = async |file: &ObjectId| {
+        source.lookup_attributes(&user(0), &LookupTarget::Object(*file), LookupOptions::default()).await?.object
+    };
+    tokio::select! {
+        biased;
+        result = check(&delayed) => panic!("the delayed file came first: {result:?}"),
+        others = join_all(files[1..].iter().map(check)) => {
+            assert_eq!(others.into_iter().map(|it| it.unwrap().id).collect::<Vec<_>>(), files[1..]);
+        }
+    }
+}
+
+#[tokio::test]
 async fn delayed_file_fails_alone_in_a_batch() {
     let bench = Bench::new().await;
     let files = private_files(&bench, 20).await;

@@ -1,0 +1,174 @@
+//! [Checks](crate::attributes::checks) of names, for an OPEN or a LOOKUP.
+//!
+//! A lookup at the source checks the directory, the name and the object in one round trip, but serves only one user and
+//! name. While other checks are in flight, a cached name is instead proved by the attributes of the directory and the
+//! object, whose requests all users and names share.
+
+use std::{sync::Arc, time::Instant};
+
+use bytes::Bytes;
+use forebay_vfs::{Credentials, FileKind, SourceError, remote::LookupOptions, volume::caching::Protocol};
+
+use super::{
+    CachedName, DirectoryCache, FOLLOWER_WAIT,
+    lookup::NOT_DIRECTORY,
+    open::{Opened, UNKNOWN_SIZE},
+};
+use crate::{
+    NO_ENTRY,
+    attributes::checks::Before,
+    file::{CachedFile, digest},
+    freshness::Operation,
+    policy::LookupCache,
+};
+
+/// With fewer checks in flight, as from the threads of one client, an existing name would rarely share a request.
+const CROWD: usize = 24;
+
+impl DirectoryCache {
+    /// [`Operation::OpenDirectory`] for this client.
+    pub(crate) fn open_directory(&self) -> Operation {
+        Operation::OpenDirectory(self.context.rank(self.client))
+    }
+
+    /// Whether a client's LOOKUP of this name needs a check.
+    pub(crate) fn lookup_needs_check(
+        &self,
+        user: &Credentials,
+        (dir, name): (&CachedFile, &[u8]),
+        by: Protocol,
+    ) -> bool {
+        self.attributes.needs_check(dir, self.open_directory())
+            && match self.dentry(user, dir, name) {
+                // An NFSv4 client opens a regular file with another call.
+                CachedName::Positive(file) => by == Protocol::Nfs3 || file.kind() != FileKind::Regular,
+                CachedName::Negative => false,
+                CachedName::Uncached => true,
+            }
+    }
+
+    /// Resolves a name as the source has it after the call `began`. For an open, a request also brings the user's access
+    /// mask and the data of a small file.
+    pub(crate) async fn check_name(
+        &self,
+        user: &Credentials,
+        (dir, name): (&Arc<CachedFile>, &[u8]),
+        is_open: bool,
+        began: Instant,
+    ) -> Opened {
+        if dir.kind() != FileKind::Directory {
+            return Err(NOT_DIRECTORY);
+        }
+        let cached = match self.cached_name(dir, name) {
+            CachedName::Positive(file) => Some((Before::of(&file), Some(file.key()))),
+            CachedName::Negative => Some((Before::of(dir), None)),
+            CachedName::Uncached => None,
+        };
+        let found = self.request_name(user, (dir, name), is_open, began).await;
+        match (cached, &found) {
+            (Some((before, key)), Ok((file, _))) => {
+                let has_changed = key != Some(file.key()) || Before::of(file).version != before.version;
+                self.attributes.count_check(before, has_changed);
+            }
+            (Some((before, key)), Err(NO_ENTRY)) => self.attributes.count_check(before, key.is_some()),
+            _ => self.context.counters.name_misses.increment(1),
+        }
+        found
+    }
+
+    async fn request_name(
+        &self,
+        user: &Credentials,
+        (dir, name): (&Arc<CachedFile>, &[u8]),
+        is_open: bool,
+        began: Instant,
+    ) -> Opened {
+        let in_flight = self.attributes.checks.begin();
+        let missing_data = if is_open { self.missing_data(dir, name) } else { 0 };
+        let mut leader = None;
+        if missing_data > 0 {
+            // One request brings the data for all users.
+            let flight;
+            (flight, leader) = self.opening.join((dir.key(), Bytes::copy_from_slice(name)));
+            if leader.is_none() {
+                let _ = tokio::time::timeout(FOLLOWER_WAIT, flight).await;
+            }
+        }
+        if in_flight.others > 0
+            && leader.is_none()
+            && let Some(proven) = self.prove_name(user, (dir, name), (is_open, in_flight.others), began).await
+        {
+            return proven;
+        }
+        // An NFSv3 source takes a second round trip for an access mask.
+        let access = !self.context.is_nfs3 || is_open && !self.has_access(user, (dir, name), began);
+        let read = if leader.is_some() { missing_data } else { 0 };
+        self.request_at_source(user, (dir, name), LookupOptions { access, read, open: true }).await
+    }
+
+    /// Checks the directory and the object of a cached name. `None` if that does not prove the name.
+    async fn prove_name(
+        &self,
+        user: &Credentials,
+        (dir, name): (&CachedFile, &[u8]),
+        (is_open, others): (bool, usize),
+        began: Instant,
+    ) -> Option<Opened> {
+        let file = self.provable_name(user, (dir, name), began)?;
+        // At an NFSv3 source, two checks are more calls than one lookup.
+        if file.is_some()
+            && (others < CROWD || self.context.is_nfs3 || is_open && !self.has_access(user, (dir, name), began))
+        {
+            return None;
+        }
+        let check_file = async { Some(self.attributes.request_check(user, file.as_ref()?).await) };
+        let (directory, object) = tokio::join!(self.attributes.request_check(user, dir), check_file);
+        let change = match directory {
+            Ok(directory) => directory.change,
+            Err(error) => return (error == SourceError::Unavailable).then_some(Err(error)),
+        };
+        object.transpose().ok()?;
+        let proven = self.provable_name(user, (dir, name), began)?;
+        if proven.as_ref().map(|it| it.key()) != file.map(|it| it.key()) || !dir.state().is_valid_for_call(began) {
+            return None;
+        }
+        Some(proven.map(|file| (file, change)).ok_or(NO_ENTRY))
+    }
+
+    /// What a name resolves to for this user for as long as the directory keeps its change attribute.
+    fn provable_name(
+        &self,
+        user: &Credentials,
+        (dir, name): (&CachedFile, &[u8]),
+        now: Instant,
+    ) -> Option<Option<Arc<CachedFile>>> {
+        {
+            let state = dir.state();
+            let is_settled = state.version.is_stable() && state.changing == 0 && !self.attributes.is_expired(&state);
+            let may_search = state.may_search(digest(user), self.attributes.access_cutoff(dir, now));
+            if !is_settled || !may_search || self.context.policy().lookupcache == LookupCache::None {
+                return None;
+            }
+        }
+        match self.resolve_name(user, dir, name) {
+            CachedName::Positive(file) => Some(Some(file)),
+            CachedName::Negative => Some(None),
+            CachedName::Uncached => None,
+        }
+    }
+
+    fn has_access(&self, user: &Credentials, (dir, name): (&CachedFile, &[u8]), now: Instant) -> bool {
+        let CachedName::Positive(file) = self.cached_name(dir, name) else { return false };
+        self.attributes.cached_access(user, &file, &file.state(), now).is_some()
+    }
+
+    /// The bytes that the lookup for an open should bring. In a cluster, other nodes may have them.
+    fn missing_data(&self, dir: &CachedFile, name: &[u8]) -> u32 {
+        match self.cached_name(dir, name) {
+            _ if self.context.ownership.owners() > 1 => 0,
+            CachedName::Positive(file) => self.data.piggyback_len(&file, &file.state()),
+            CachedName::Negative => 0,
+            CachedName::Uncached => UNKNOWN_SIZE,
+        }
+    }
+}
