@@ -114,9 +114,7 @@ impl Agent {
         let opened = tolerate(result, &[Status::NoEnt])?;
         let dentry =
             Location { share, inode: self.world.directory(share, directory), cell: Cell::Name(name.to_owned()) };
-        // An NFSv3 client resolves the name by LOOKUP, which is not an open.
-        let is_open = matches!(self.mount, Mount::V4(_));
-        self.observe(dentry, opened.as_ref().map(|opened| opened.inode), opened_us, is_open.then_some(opened_us));
+        self.observe(dentry, opened.as_ref().map(|opened| opened.inode), opened_us, Some(opened_us));
         Ok(opened.map(|opened| File { share, opened, opened_us }).inspect(|file| self.observe_attributes(file)))
     }
 

@@ -254,7 +254,7 @@ impl CachedVolume {
             // The file may be open, so it must not be removed.
             Err(error) => return Err(error),
         };
-        if !needs_pin(&*file) {
+        if !self.0.context.pending_opens.contains((&dir, entry.name), &file) && !needs_pin(&*file) {
             return Ok(UnlinkPlan::Unlink);
         }
         Ok(match self.0.keep_open(user, &file).await.ok().flatten() {

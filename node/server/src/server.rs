@@ -151,6 +151,7 @@ pub struct Server {
     /// The files that are being opened at their sources.
     pub(crate) pinning: Arc<SharedCalls<StateKey>>,
     pub(crate) holds: Holds,
+    pub(crate) late_pins: crate::state::late_pins::LatePins,
     /// Whether any OPEN has needed a confirmation. Otherwise reads need not look for one.
     pub(crate) confirms_opens: AtomicBool,
     pub(crate) stale_opens: StaleOpens,
@@ -239,6 +240,7 @@ impl Server {
             opened: ReadMostly::default(),
             pinning: Arc::default(),
             holds: Holds::default(),
+            late_pins: Default::default(),
             confirms_opens: AtomicBool::new(false),
             stale_opens: StaleOpens::default(),
             memory: Memory::new(options.memory_bytes),

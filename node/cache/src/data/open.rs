@@ -81,8 +81,9 @@ impl DataCache {
     ) -> Result<(), SourceError> {
         let (check, fill) = (self.attributes.check(user, file, began), self.revalidate_for_open(user, file, began));
         if !self.needs_piggyback(user, file, began) {
-            check.await?;
-            return self.complete_open(user, file, began).await;
+            // While the file is being mutated the reply is not cached, and a second one would not be either.
+            let is_done = check.await?.is_some() && file.state().changing > 0;
+            return if is_done { Ok(()) } else { self.complete_open(user, file, began).await };
         }
         if self.context.ownership.is_owner(file.cluster_key()) {
             // Its request is a check, unless another call's has made it needless.

@@ -81,6 +81,7 @@ impl CachingVolume for CachedVolume {
         let lookup = pin!(async {
             if needs_check()
                 && let Some((file, _)) = self.0.check_name(user, (&dir, name), false, began).await?
+                && file.state().has_names()
             {
                 return Ok(file);
             }
@@ -142,8 +143,8 @@ impl CachingVolume for CachedVolume {
     }
 
     /// A holder's calls do not reach the node, so it keeps the attribute timeout where other clients have the one-second
-    /// rule. `close-to-open` and `one-second` have no delegations unless the operator accepts that. `read-mostly` has, and so withholds
-    /// these.
+    /// rule. `close-to-open` and `one-second` have no delegations unless the operator accepts that. `read-mostly` has, and
+    /// so withholds these.
     fn may_delegate(&self, user: &Credentials, object: &dyn Object) -> bool {
         let Ok(file) = downcast::<CachedFile>(object) else { return false };
         if self.0.policy().consistency != Consistency::Scratch {

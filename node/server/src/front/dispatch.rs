@@ -2,7 +2,7 @@
 
 use std::{pin::pin, time::Instant};
 
-use forebay_proto::nfs4::{Op, OpReply, Status, ops::open::OpenHow};
+use forebay_proto::nfs4::{Op, OpNumber, OpReply, Status, ops::open::OpenHow};
 use forebay_vfs::volume::caching::Protocol;
 
 use crate::ops::{self, Context, admission};
@@ -60,7 +60,11 @@ pub async fn run(cx: &mut Context<'_>, op: Op) -> OpReply {
         return OpReply::failed(number, Status::Io);
     }
     // A mutation's STALE may be about the saved filehandle.
-    if reply.status() == Status::Stale && !is_mutation && ops::recalls::recall_vanished(cx, put.as_ref()) {
+    if reply.status() == Status::Stale
+        && !is_mutation
+        && (ops::recalls::recall_vanished(cx, put.as_ref())
+            || number != OpNumber::Open && Box::pin(ops::open_pin::retain_unpinned(cx, put.as_ref())).await)
+    {
         return OpReply::failed(number, Status::Delay);
     }
     if !updates_cache {

@@ -89,6 +89,7 @@ pub(crate) fn run_now(cx: &mut Context<'_>, args: &OpenArgs) -> FastResult<OpenO
 pub async fn run(cx: &mut Context<'_>, args: OpenArgs) -> Result<OpenOk, Status> {
     let (access, client) = validate(cx, &args)?;
     let reclaim = matches!(args.claim, OpenClaim::Previous(_));
+    let late_pins = cx.server.late_pins.subscribe();
     let found = find(cx, &args).await?;
     cx.observe_creation(found.created, found.truncate);
     let node = &found.node;
@@ -120,6 +121,10 @@ pub async fn run(cx: &mut Context<'_>, args: OpenArgs) -> Result<OpenOk, Status>
             Status::ShareDenied if reclaim => Status::ReclaimConflict,
             status => status,
         })?;
+    if let Some(pin) = late_pins.pin_of(node.key()) {
+        open_pin::share(cx.server, node.key(), pin);
+    }
+    drop(late_pins);
     if found.truncate {
         let truncate = SetAttributes { size: Some(0), ..SetAttributes::default() };
         if let Err(error) = node.set_attributes(cx.caller, &truncate, writes).await {

@@ -10,12 +10,13 @@ use std::{
     time::Duration,
 };
 
-use forebay_proto::nfs4::ClientId;
+use forebay_proto::nfs4::{ClientId, FileHandle};
 use forebay_telemetry::panics::permanent;
 use forebay_vfs::{Credentials, FileKind};
 use futures_util::{StreamExt, stream};
 use tokio::{sync::mpsc, time::Instant};
 
+use super::Context;
 use crate::{
     cluster_state::locks::has_host_lock,
     files::{ExportObject, object::FilePin, opened::Opened},
@@ -55,7 +56,9 @@ pub fn attach(server: &Server, pin: FilePin) {
     if has_host_lock(&server.plane, key) {
         server.holds.add(key, None, [Holder::Hosts]);
     }
-    share(server, key, &SharedPin::new(pin));
+    let pin = SharedPin::new(pin);
+    server.late_pins.publish(key, pin.clone());
+    share(server, key, &pin);
 }
 
 /// Gives a pin to whatever lacks one.
@@ -77,13 +80,24 @@ pub(crate) fn on_host_lock(server: &Arc<Server>, node: &ExportObject, user: Cred
     on_open(server, node, user, false);
 }
 
-/// Keeps the cached data of a small delegated file that has vanished at the source. Returns whether it stays readable.
+/// Keeps the cached data of a small open or delegated file that has vanished at the source. Returns whether it stays readable.
 pub(super) async fn retain(server: &Server, node: &ExportObject, user: &Credentials) -> bool {
     if !node.file.is_small() || node.kind() != FileKind::Regular || !server.namespace.serves(&node.export) {
         return false;
     }
     let pin = node.volume().keep_open(user, &node.file).await.filter(|pin| pin.holds());
     pin.map(|pin| attach(server, Some((node.key(), pin)))).is_some()
+}
+
+/// After STALE, retains the current file, or the one that PUTFH named, if it was removed between an OPEN and its pin. Returns
+/// whether the call would succeed now.
+pub(crate) async fn retain_unpinned(cx: &Context<'_>, put: Option<&FileHandle>) -> bool {
+    let named = put.and_then(|handle| cx.server.namespace.state_key(handle.as_bytes()));
+    let key = named.or_else(|| cx.file().ok().filter(|_| put.is_none()).map(ExportObject::key));
+    let origin =
+        key.filter(|key| is_open_without_pin(cx.server, *key)).and_then(|key| cx.server.files.of(key).origin(key));
+    let Some(Origin { node, user }) = origin else { return false };
+    retain(cx.server, &node, &user).await
 }
 
 /// Pins a newly opened file at its file server, where others may remove or replace it.

@@ -275,3 +275,46 @@ async fn another_cache_waits_once_for_many_checks_and_not_for_data() {
     let fetch = of(&site.file.0).into_iter().chain([read(Stateid::ANONYMOUS, 0, 9)]);
     assert_eq!(site.cost(done(&site.four, fetch.collect::<Vec<_>>())).await, (0, 0));
 }
+
+#[apply(in_virtual_time)]
+async fn small_file_that_is_removed_before_its_pin_stays_readable() {
+    let site = Site::start(Consistency::CloseToOpen).await;
+    let opened = value!(done(&site.four, [putfh(&site.file.0), open_fh("p", READ, 0)]).await, Open).stateid;
+    site.lab.files().remove("dir/file");
+    // This call finds that the file is gone.
+    assert_eq!(status(&site.four, [putfh(&site.file.0), open_fh("q", READ, 0)]).await, Status::Stale);
+    let read =
+        forebay_fixtures::retry(&site.four, &[Status::Delay], || vec![putfh(&site.file.0), read(opened, 0, 9)]).await;
+    assert_eq!(&value!(read, Read).data[..], b"one");
+}
+
+#[apply(in_virtual_time)]
+async fn file_that_is_replaced_during_its_check_stays_readable_or_fails_to_open() {
+    for (is_by_name, lead) in
+        [false, true].into_iter().flat_map(|by_name| (1..20).step_by(3).map(move |ms| (by_name, ms)))
+    {
+        let site = Site::start(Consistency::CloseToOpen).await;
+        site.lab.files().put("dir/large", vec![7; 1 << 20]);
+        sleep(Duration::from_secs(3)).await;
+        let large =
+            value!(done(&site.four, at_then("data/dir/large", [access(rights::READ), getfh()])).await, GetFh).handle;
+        let writer = site.running.client("writer").await;
+        let opening = match is_by_name {
+            true => vec![putfh(&site.dir.0), open("p", "large", READ, 0), getfh()],
+            false => vec![putfh(&large), open_fh("p", READ, 0), getfh()],
+        };
+        let replace = async {
+            sleep(Duration::from_millis(lead)).await;
+            done(&writer, [putfh(&site.dir.0), Op::SaveFh(()), rename("secret", "large")]).await;
+        };
+        let (replies, ()) = tokio::join!(forebay_fixtures::run(&site.four, opening), replace);
+        if replies.last().unwrap().status() == Status::Ok {
+            let (opened, handle) = (value!(replies.clone(), Open).stateid, value!(replies, GetFh).handle);
+            assert_eq!(
+                status(&site.four, [putfh(&handle), read(opened, 0, 9)]).await,
+                Status::Ok,
+                "{is_by_name}, {lead} ms"
+            );
+        }
+    }
+}

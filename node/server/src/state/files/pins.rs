@@ -55,6 +55,10 @@ impl FileTable {
         Some(pin)
     }
 
+    pub(crate) fn origin(&self, file: StateKey) -> Option<Origin> {
+        self.files.get(&file)?.origin.clone()
+    }
+
     /// Whether an open file has an effective pin, so that it stays usable without a name.
     pub fn is_pinned(&self, file: StateKey) -> bool {
         self.files.get(&file).is_some_and(|state| state.pin.as_ref().is_some_and(|pin| pin.holds()))
