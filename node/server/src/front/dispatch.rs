@@ -62,8 +62,9 @@ pub async fn run(cx: &mut Context<'_>, op: Op) -> OpReply {
     // A mutation's STALE may be about the saved filehandle.
     if reply.status() == Status::Stale
         && !is_mutation
-        && (ops::recalls::recall_vanished(cx, put.as_ref())
-            || number != OpNumber::Open && Box::pin(ops::open_pin::retain_unpinned(cx, put.as_ref())).await)
+        && let Some(key) = ops::recalls::vanished(cx, put.as_ref())
+        && (ops::recalls::recall_vanished(cx, key, put.is_none())
+            || number != OpNumber::Open && Box::pin(ops::open_pin::retain_unpinned(cx.server, key)).await)
     {
         return OpReply::failed(number, Status::Delay);
     }

@@ -10,13 +10,12 @@ use std::{
     time::Duration,
 };
 
-use forebay_proto::nfs4::{ClientId, FileHandle};
+use forebay_proto::nfs4::ClientId;
 use forebay_telemetry::panics::permanent;
 use forebay_vfs::{Credentials, FileKind};
 use futures_util::{StreamExt, stream};
 use tokio::{sync::mpsc, time::Instant};
 
-use super::Context;
 use crate::{
     cluster_state::locks::has_host_lock,
     files::{ExportObject, object::FilePin, opened::Opened},
@@ -89,15 +88,11 @@ pub(super) async fn retain(server: &Server, node: &ExportObject, user: &Credenti
     pin.map(|pin| attach(server, Some((node.key(), pin)))).is_some()
 }
 
-/// After STALE, retains the current file, or the one that PUTFH named, if it was removed between an OPEN and its pin. Returns
-/// whether the call would succeed now.
-pub(crate) async fn retain_unpinned(cx: &Context<'_>, put: Option<&FileHandle>) -> bool {
-    let named = put.and_then(|handle| cx.server.namespace.state_key(handle.as_bytes()));
-    let key = named.or_else(|| cx.file().ok().filter(|_| put.is_none()).map(ExportObject::key));
-    let origin =
-        key.filter(|key| is_open_without_pin(cx.server, *key)).and_then(|key| cx.server.files.of(key).origin(key));
+/// After STALE, retains a file that was removed between an OPEN and its pin. Returns whether the call would succeed now.
+pub(crate) async fn retain_unpinned(server: &Server, key: StateKey) -> bool {
+    let origin = is_open_without_pin(server, key).then(|| server.files.of(key).origin(key)).flatten();
     let Some(Origin { node, user }) = origin else { return false };
-    retain(cx.server, &node, &user).await
+    retain(server, &node, &user).await
 }
 
 /// Pins a newly opened file at its file server, where others may remove or replace it.

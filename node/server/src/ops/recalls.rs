@@ -255,15 +255,21 @@ fn forget(server: &Server, key: StateKey, client: ClientId, stateid: &Stateid) {
     server.files.returned.notify_waiters();
 }
 
-/// After STALE, recalls the delegations of the current file, or of the one that PUTFH named. Returns `true` if the caller
+/// The object that a STALE is about: the one that PUTFH named, or else the current one.
+pub(crate) fn vanished(cx: &Context<'_>, put: Option<&FileHandle>) -> Option<StateKey> {
+    match put {
+        Some(handle) => cx.server.namespace.state_key(handle.as_bytes()),
+        None => cx.file().ok().map(ExportObject::key),
+    }
+}
+
+/// After STALE, recalls the delegations of the [`vanished`] file. Returns `true` if the caller
 /// has one and should get DELAY: while Linux has the delegation, its one retry would not look the name up again.
-pub(crate) fn recall_vanished(cx: &Context<'_>, put: Option<&FileHandle>) -> bool {
-    let (server, current) = (cx.server, cx.file().ok().filter(|_| put.is_none()));
+pub(crate) fn recall_vanished(cx: &Context<'_>, key: StateKey, is_current: bool) -> bool {
+    let (server, current) = (cx.server, cx.file().ok().filter(|_| is_current));
     if !server.files.has_delegations() {
         return false;
     }
-    let key = put.and_then(|handle| server.namespace.state_key(handle.as_bytes())).or(current.map(ExportObject::key));
-    let Some(key) = key else { return false };
     let is_readable = current.is_some_and(|node| matches!(node.data_attributes_now(), Some(Ok(_))));
     let reason = if is_readable { RecallReason::Changed } else { RecallReason::Removed };
     let recalled = server.files.of(key).begin_recall(key, None, server.now()).unwrap_or_default();
