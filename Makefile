@@ -130,14 +130,9 @@ figures: deps-test deps-bench ## measure this commit, and regenerate the tables 
 dist: deps-build deps-dist ## build .deb, .rpm, archive, container image, SBOM and checksums into dist/; ARCH=aarch64 or x86_64 (default: this machine's)
 	PATH="$(abspath $(DIST_TOOLS))/bin:$$PATH" deploy/packages/build dist $(ARCH)
 
-licenses: cargo ## check dependency licences against deny.toml, and regenerate docs/licenses.md
+licenses: cargo ## check dependency licences against deny.toml
 	@$(CARGO) deny --version >/dev/null 2>&1 || $(CARGO) install --locked cargo-deny
 	$(CARGO) deny --locked check licenses bans sources
-	@mkdir -p $(BUILD)
-	@sed '/^|/,$$d' docs/licenses.md > $(BUILD)/licenses.md
-	@printf '| Crate | Licences |\n|---|---|\n' >> $(BUILD)/licenses.md
-	@$(CARGO) deny --locked list -f human -l crate | sed -E 's/^([^@]+)@[^:]*: (.*)$$/| \1 | \2 |/' | sort -u >> $(BUILD)/licenses.md
-	@cp $(BUILD)/licenses.md docs/licenses.md
 
 fmt: cargo
 	@$(CARGO) fmt --version >/dev/null 2>&1 || rustup component add rustfmt

@@ -136,14 +136,10 @@ fn every_metric_is_in_the_reference() {
 }
 
 #[test]
-fn every_crate_that_ships_is_in_the_list_of_licences() {
-    let mut cargo = std::process::Command::new(env!("CARGO"));
-    cargo.args(["tree", "--locked", "--offline", "--package", "forebay-node", "--edges", "normal", "--prefix", "none"]);
-    let output = cargo.args(["--target", "x86_64-unknown-linux-gnu", "--format", "{p}"]).output().unwrap();
+fn licence_list_of_the_packages_has_each_crate_with_a_licence() {
+    let mut script = std::process::Command::new(Path::new(ROOT).join("deploy/packages/licenses"));
+    let output = script.env("CARGO", env!("CARGO")).env("CARGO_NET_OFFLINE", "true").output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let tree = String::from_utf8(output.stdout).unwrap();
-    let names: BTreeSet<_> = tree.lines().filter_map(|line| line.split_whitespace().next()).collect();
-    let page = text("docs/licenses.md");
-    let missing: Vec<_> = names.iter().filter(|name| !page.contains(&format!("| {name} |"))).collect();
-    assert!(names.len() > 100 && missing.is_empty(), "{missing:?} of {}: run `make licenses`", names.len());
+    let page = String::from_utf8(output.stdout).unwrap();
+    assert!(page.contains("| tokio | MIT |") && page.lines().count() > 200 && !page.contains("|  |"), "{page}");
 }
