@@ -1,8 +1,10 @@
 //! The process-wide pool of pipes through which pages are spliced to sockets.
 //!
-//! There are at most [`PIPES_MAX`] pipes, and a pipe is empty when it is taken from the pool.
+//! Each thread keeps one pipe for itself, so that a worker's sends share no lock. There are at most [`PIPES_MAX`] pipes, and a
+//! pipe is empty when it is taken.
 
 use std::{
+    cell::Cell,
     fs::File,
     io,
     os::fd::{AsFd, BorrowedFd, OwnedFd},
@@ -19,9 +21,14 @@ use crate::frozen::is_frozen;
 
 /// The largest pipe that an unprivileged process may request by default (`fs.pipe-max-size`).
 const PIPE_BYTES: usize = 1 << 20;
-/// Uses half of the default per-user limit on pipe memory (`fs.pipe-user-pages-soft`).
-const PIPES_MAX: usize = 32;
+/// The pipes beside one for each core. They take half of the default per-user limit on pipe memory
+/// (`fs.pipe-user-pages-soft`).
+const SHARED_PIPES: usize = 32;
 
+/// It is lowered when the kernel refuses a pipe.
+static PIPES_MAX: LazyLock<AtomicUsize> =
+    LazyLock::new(|| (SHARED_PIPES + std::thread::available_parallelism().map_or(0, usize::from)).into());
+thread_local!(static OWN: Cell<Option<Pipe>> = const { Cell::new(None) });
 static IDLE: Mutex<Vec<Pipe>> = Mutex::new(Vec::new());
 static OPEN: AtomicUsize = AtomicUsize::new(0);
 /// The sink for draining a pipe before it returns to the pool.
@@ -35,12 +42,17 @@ struct Pipe {
 
 impl Pipe {
     fn take() -> Option<Self> {
-        let mut idle = IDLE.lock();
-        if !idle.is_empty() || OPEN.load(Ordering::Relaxed) >= PIPES_MAX {
+        if let Ok(own @ Some(_)) = OWN.try_with(Cell::take) {
+            return own;
+        }
+        let (mut idle, open) = (IDLE.lock(), OPEN.load(Ordering::Relaxed));
+        if !idle.is_empty() || open >= PIPES_MAX.load(Ordering::Relaxed) {
             return idle.pop();
         }
         let (out, into) = pipe_with(PipeFlags::CLOEXEC).ok()?;
-        fcntl_setpipe_size(&into, PIPE_BYTES).ok()?;
+        fcntl_setpipe_size(&into, PIPE_BYTES)
+            .inspect_err(|_| PIPES_MAX.store(open.max(SHARED_PIPES), Ordering::Relaxed))
+            .ok()?;
         OPEN.fetch_add(1, Ordering::Relaxed);
         Some(Self { out, into })
     }
@@ -117,8 +129,10 @@ impl Drop for Piped {
             // If draining fails, the pipe is closed instead of reused.
             let _ = self.send(sink.as_fd());
         }
-        if self.is_empty() {
-            IDLE.lock().extend(self.pipe.take());
+        if self.is_empty()
+            && let Ok(Some(other)) = OWN.try_with(|own| own.replace(self.pipe.take()))
+        {
+            IDLE.lock().push(other);
         }
     }
 }

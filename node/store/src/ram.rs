@@ -6,20 +6,20 @@ use std::{
     collections::HashMap,
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
 };
 
 use bytes::Bytes;
 use forebay_pages::{ZERO_COPY_MIN, freeze, is_frozen};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use quick_cache::{DefaultHashBuilder, Lifecycle, OptionsBuilder, Weighter, sync::Cache};
 use tokio::sync::Semaphore;
 
 use super::{
     epochs::{Epochs, REUSE_AFTER},
     key::{ChunkKey, Fill, Placement, ResidentChunk},
-    unread::Unread,
+    unread::{Filter, Unread},
 };
 
 pub(crate) use super::weight::weight_of;
@@ -41,6 +41,8 @@ const OVERHEAD_STEPS: u64 = 64;
 const OVERHEAD_STEP_MIN: u64 = 1 << 20;
 /// Number of lock shards for the per-file chunk lists.
 const FILE_SHARDS: usize = 64;
+/// The tier is weighed again once `1 / WEIGHING_STEPS` of it has been inserted or removed. That locks all of its shards.
+const WEIGHING_STEPS: u64 = 1_024;
 /// A chunk is frozen after it has been sent this many times. Freezing costs about what that many zero-copy sends save.
 const SENT_BEFORE_FROZEN: usize = 4;
 
@@ -124,6 +126,10 @@ pub struct Ram {
     freezing: Arc<Semaphore>,
     /// Locked after a shard of `files`.
     unread: Mutex<Unread>,
+    unread_filter: Filter,
+    is_full: AtomicBool,
+    /// The weight that was inserted or removed since `is_full` was set.
+    unweighed: AtomicU64,
     overheads: Mutex<Overheads>,
     pub(crate) epochs: Epochs,
 }
@@ -153,7 +159,7 @@ impl Ram {
             .weight_capacity(capacity.saturating_sub(shards as u64))
             .build()
             .expect("both capacities are set");
-        let hasher = DefaultHashBuilder::default();
+        let (hasher, unread) = (DefaultHashBuilder::default(), Unread::new((capacity / UNREAD_SHARE).max(UNREAD_MIN)));
         Self {
             cache: Cache::with_options(options, Weight, hasher.clone(), Collect),
             files: (0..FILE_SHARDS).map(|_| Mutex::default()).collect(),
@@ -161,7 +167,10 @@ impl Ram {
             capacity,
             clock,
             freezing: Arc::new(Semaphore::new(1)),
-            unread: Mutex::new(Unread::new((capacity / UNREAD_SHARE).max(UNREAD_MIN))),
+            unread_filter: unread.filter.clone(),
+            unread: Mutex::new(unread),
+            is_full: AtomicBool::new(capacity == 0),
+            unweighed: AtomicU64::new(0),
             overheads: Mutex::default(),
             epochs: Epochs::default(),
         }
@@ -169,6 +178,19 @@ impl Ram {
 
     fn files(&self, file: u128) -> &Mutex<HashMap<u128, Versions>> {
         &self.files[self.hasher.hash_one(file) as usize % FILE_SHARDS]
+    }
+
+    /// The unread chunks, unless none belongs to the key's chunk. The file's shard must be locked.
+    fn unread_near(&self, key: &ChunkKey) -> Option<MutexGuard<'_, Unread>> {
+        self.unread_filter.may_have(key).then(|| self.unread.lock())
+    }
+
+    /// Records that about this weight was inserted or removed.
+    fn reweigh(&self, weight: u64) {
+        if self.unweighed.fetch_add(weight, Ordering::Relaxed) + weight >= self.capacity / WEIGHING_STEPS {
+            self.unweighed.store(0, Ordering::Relaxed);
+            self.is_full.store(self.cache.weight() >= self.cache.capacity() / 4 * 3, Ordering::Relaxed);
+        }
     }
 
     /// Returns the chunk if it is cached and has not expired.
@@ -209,7 +231,7 @@ impl Ram {
 
     fn read_unread(&self, key: &ChunkKey) -> Option<(Bytes, Notice)> {
         let mut files = self.files(key.file).lock();
-        let Some(waiting) = self.unread.lock().take(key) else {
+        let Some(waiting) = self.unread_near(key).and_then(|mut unread| unread.take(key)) else {
             // Another reader may just have moved the chunk into the tier.
             return self.peek_tier(key).map(|bytes| (bytes, Notice::Nothing));
         };
@@ -232,19 +254,24 @@ impl Ram {
     pub(crate) fn peek(&self, key: &ChunkKey) -> Option<Bytes> {
         self.peek_tier(key).or_else(|| {
             let _no_moves = self.files(key.file).lock();
-            let unread = self.unread.lock();
-            let waiting = unread.get(key).filter(|waiting| !self.has_expired(expiry(waiting.placement.expires)));
+            let unread = self.unread_near(key);
+            let waiting = unread
+                .as_ref()
+                .and_then(|unread| unread.get(key))
+                .filter(|waiting| !self.has_expired(expiry(waiting.placement.expires)));
             waiting.map(|waiting| waiting.bytes.clone()).or_else(|| self.peek_tier(key))
         })
     }
 
     pub(crate) fn is_unread(&self, key: &ChunkKey) -> bool {
-        self.cache.peek(key).map_or_else(|| self.unread.lock().get(key).is_some(), |entry| entry.is_unread)
+        self.cache
+            .peek(key)
+            .map_or_else(|| self.unread_near(key).is_some_and(|it| it.get(key).is_some()), |entry| entry.is_unread)
     }
 
     /// Whether an insertion may evict. Shards fill unevenly, so that begins before the capacity is reached.
     pub(crate) fn is_full(&self) -> bool {
-        self.cache.weight() >= self.cache.capacity() / 4 * 3
+        self.is_full.load(Ordering::Relaxed)
     }
 
     /// Sets the memory that one store's index takes from the capacity.
@@ -257,6 +284,7 @@ impl Ram {
         }
         *taken = wanted;
         self.cache.set_capacity((self.capacity - wanted).saturating_sub(SHARDS_MAX));
+        self.reweigh(self.capacity);
         for files in &self.files {
             files.lock().retain(|&file, chunks| {
                 chunks.retain(|&(version, index)| self.cache.contains_key(&ChunkKey { file, version, index }));
@@ -278,7 +306,7 @@ impl Ram {
             self.unread.lock().insert(key, bytes, placement, fill, (self.clock)());
             return Evicted(Vec::new());
         }
-        self.unread.lock().take(&key);
+        self.unread_near(&key).and_then(|mut unread| unread.take(&key));
         self.insert_listed(&mut files, key, bytes, (placement.expires, is_unread))
     }
 
@@ -333,10 +361,11 @@ impl Ram {
         bytes: Bytes,
         (expires, is_unread): (Option<u64>, bool),
     ) -> Evicted {
-        let sent = gains_from_freezing(&bytes).then(Arc::default);
+        let (sent, weight) = (gains_from_freezing(&bytes).then(Arc::default), weight_of(bytes.len() as u64));
         let (epoch, reread_at) = (self.epochs.now(), (self.clock)() + REREAD_AFTER_SECONDS);
         let entry = Entry { bytes, expires: expiry(expires), sent, epoch, rereads: REREADS, reread_at, is_unread };
         let evicted = Evicted(self.cache.insert_with_lifecycle(key, entry));
+        self.reweigh(weight);
         if self.cache.contains_key(&key) {
             let chunks = files.entry(key.file).or_default();
             if let Err(at) = chunks.binary_search(&(key.version, key.index)) {
@@ -372,10 +401,12 @@ impl Ram {
     /// Removes a chunk and returns its length.
     pub fn remove(&self, key: &ChunkKey) -> Option<u64> {
         let mut files = self.files(key.file).lock();
-        let unread = self.unread.lock().take(key).map(|waiting| waiting.bytes.len() as u64);
+        let unread =
+            self.unread_near(key).and_then(|mut unread| unread.take(key)).map(|waiting| waiting.bytes.len() as u64);
         let Some((_, entry)) = self.cache.remove(key) else { return unread };
         Self::unlist(&mut files, key);
         drop(files);
+        self.reweigh(weight_of(entry.bytes.len() as u64));
         Some(entry.bytes.len() as u64)
     }
 
@@ -391,6 +422,7 @@ impl Ram {
             let key = ChunkKey { file, version, index };
             if let Some((_, entry)) = self.cache.remove(&key) {
                 removed.push((key, entry.bytes.len() as u64));
+                self.reweigh(weight_of(entry.bytes.len() as u64));
             }
         }
         removed
@@ -410,14 +442,16 @@ impl Ram {
             .collect()
     }
 
-    /// The cached indices within a range, in the file and version of `key`.
+    /// The cached indices within a range of one chunk's parts, in the file and version of `key`.
     pub(crate) fn indices_within(&self, key: &ChunkKey, indices: std::ops::Range<u32>) -> Vec<u32> {
         let files = self.files(key.file).lock();
         let listed = files.get(&key.file).map_or(&[][..], |chunks| &chunks[..]);
         let [from, to] =
             [indices.start, indices.end].map(|index| listed.partition_point(|it| *it < (key.version, index)));
         let [first, end] = [indices.start, indices.end].map(|index| ChunkKey { index, ..*key });
-        listed[from..to].iter().map(|(_, index)| *index).chain(self.unread.lock().indices_within(first..end)).collect()
+        let unread = self.unread_near(&first);
+        let unread = unread.iter().flat_map(|unread| unread.indices_within(first..end));
+        listed[from..to].iter().map(|(_, index)| *index).chain(unread).collect()
     }
 
     pub(crate) fn versions(&self, file: u128) -> Vec<u64> {
@@ -495,6 +529,27 @@ mod tests {
         freeze_first();
         ram.note_sent(second, &CHUNK).unwrap()();
         assert!(ram.find(&first).is_none() && is_frozen(&ram.find(&second).unwrap()));
+    }
+
+    #[test]
+    fn hit_in_a_part_does_not_lock_the_unread_chunks() {
+        let (ram, chunk) = (Ram::new(64 << 20, || 1), ChunkKey { file: 1, version: 1, index: 0 });
+        let part = crate::parts::key_of(chunk, 1 << 20, crate::parts::Blocks::covering(&(0..1)));
+        ram.finish_eviction(ram.insert(part, Bytes::from_static(&CHUNK[..1]), None));
+        let (guess, durable) = (ChunkKey { index: 1, ..chunk }, Placement { durable: true, ..Placement::default() });
+        ram.finish_eviction(ram.place(guess, Bytes::from_static(&CHUNK), durable, Fill::Guess));
+        assert!(ram.unread_near(&guess).is_some());
+        assert!([chunk, part].iter().all(|key| ram.unread_near(key).is_none()));
+        assert!(ram.find(&guess).is_some() && ram.unread_near(&guess).is_none());
+    }
+
+    #[test]
+    fn fullness_follows_insertions_and_removals() {
+        let ram = Ram::new(4 << 30, || 1);
+        let filled = (0..).take_while(|_| !ram.is_full()).inspect(|index| put(&ram, 1, *index)).count();
+        assert!((filled as u64 * weight_of(1 << 20)).abs_diff(3 << 30) <= 8 << 20, "{filled}");
+        ram.remove_file(1);
+        assert!(!ram.is_full());
     }
 
     #[test]

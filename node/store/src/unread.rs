@@ -1,14 +1,23 @@
 //! Prefetched chunks that no client has read yet. They wait outside a full RAM tier, so that they evict nothing and
 //! nothing but other prefetches evicts them. The module does no I/O and reads no clock.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
+};
 
 use bytes::Bytes;
 
-use crate::{ChunkKey, Fill, Placement, weight::weight_of};
+use crate::{ChunkKey, Fill, Placement, parts, weight::weight_of};
 
 /// An unread chunk gives way to a new one after this many seconds.
 const TIMEOUT_SECONDS: u64 = 10;
+
+/// The [`Filter`] has a count for this much of the budget.
+const BYTES_PER_COUNT: u64 = 8 << 10;
 
 /// A chunk's place in the order of eviction: guesses before streams, and then by arrival.
 type Rank = (bool, u64);
@@ -28,8 +37,25 @@ impl Waiting {
     }
 }
 
-#[derive(Debug, Default)]
+/// Counts the unread chunks and parts by a hash of their chunk, so that most hits need not lock [`Unread`].
+#[derive(Clone, Debug)]
+pub(crate) struct Filter(Arc<[AtomicU32]>);
+
+impl Filter {
+    fn count(&self, key: &ChunkKey) -> &AtomicU32 {
+        let chunk = u64::from(parts::locate(key.index).0).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        &self.0[((key.file as u64 ^ chunk) % self.0.len() as u64) as usize]
+    }
+
+    /// `false` if nothing of the key's chunk is unread. The caller must exclude insertions for its file.
+    pub(crate) fn may_have(&self, key: &ChunkKey) -> bool {
+        self.count(key).load(Relaxed) > 0
+    }
+}
+
+#[derive(Debug)]
 pub(crate) struct Unread {
+    pub(crate) filter: Filter,
     chunks: BTreeMap<ChunkKey, Waiting>,
     order: BTreeMap<Rank, ChunkKey>,
     /// The weights of the guesses and of the streams.
@@ -40,7 +66,8 @@ pub(crate) struct Unread {
 
 impl Unread {
     pub(crate) fn new(budget: u64) -> Self {
-        Self { budget, ..Self::default() }
+        let filter = Filter((0..(budget / BYTES_PER_COUNT).clamp(1, 1 << 20) | 1).map(|_| AtomicU32::new(0)).collect());
+        Self { filter, chunks: BTreeMap::new(), order: BTreeMap::new(), weights: [0; 2], arrivals: 0, budget }
     }
 
     /// Whether another prefetch may start beside `coming` bytes. A third of the budget is left for chunks of large files
@@ -67,6 +94,7 @@ impl Unread {
         self.weights[usize::from(rank.0)] += waiting.weight();
         self.order.insert(rank, key);
         self.chunks.insert(key, waiting);
+        self.filter.count(&key).fetch_add(1, Relaxed);
         while self.weights[0] + self.weights[1] > self.budget
             && let Some((_, &first)) = self.order.first_key_value()
         {
@@ -80,6 +108,7 @@ impl Unread {
 
     pub(crate) fn take(&mut self, key: &ChunkKey) -> Option<Waiting> {
         let waiting = self.chunks.remove(key)?;
+        self.filter.count(key).fetch_sub(1, Relaxed);
         self.order.remove(&waiting.rank);
         self.weights[usize::from(waiting.rank.0)] -= waiting.weight();
         Some(waiting)

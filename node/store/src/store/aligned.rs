@@ -7,6 +7,7 @@ use std::{
     fmt,
     mem::MaybeUninit,
     ptr::NonNull,
+    sync::LazyLock,
 };
 
 use parking_lot::Mutex;
@@ -15,9 +16,10 @@ use super::layout::BLOCK;
 
 /// Size of pooled buffers in blocks: that of the record of a 1 MiB chunk, which nearly all reads fetch.
 const POOLED_BLOCKS: usize = 257;
-/// The pool's capacity: about the number of concurrent reads on a busy device. Fresh memory costs a page fault for each
+/// The pool's capacity: about the number of concurrent reads on a busy machine. Fresh memory costs a page fault for each
 /// block, which takes longer than reading it.
-const POOL_MAX: usize = 16;
+static POOL_MAX: LazyLock<usize> =
+    LazyLock::new(|| std::thread::available_parallelism().map_or(0, |cores| 2 * cores.get()).clamp(16, 256));
 
 static POOL: Mutex<Vec<Pooled>> = Mutex::new(Vec::new());
 
@@ -110,7 +112,7 @@ impl Drop for AlignedBuffer {
     fn drop(&mut self) {
         if self.layout.size() == POOLED_BLOCKS * BLOCK {
             let mut pool = POOL.lock();
-            if pool.len() < POOL_MAX {
+            if pool.len() < *POOL_MAX {
                 pool.push(Pooled(Self { pointer: self.pointer, layout: self.layout, len: 0 }));
                 return;
             }
