@@ -109,6 +109,8 @@ pub enum Command {
     Distance(distance::Options),
     /// Run twelve programs that read parts of files, from a near and a distant source. Takes three hours.
     Applications(distance::applications::Options),
+    /// Count the round trips of short jobs that write, rename, remove and read, against a direct mount
+    RoundTrips(distance::round_trips::Options),
     /// Replay real jobs on up to 500 clients at once: directly, through one node and through three.
     Farm(distance::farm::Options),
     /// Run a day of a farm in 30 minutes: 300 clients, a full cache, releases, and a fleet that scales and fails.

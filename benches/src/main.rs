@@ -66,6 +66,7 @@ fn main() -> Result<()> {
         Command::SlowSource { seconds, readers } => slow_source::run(Duration::try_from_secs_f64(seconds)?, readers),
         Command::Distance(options) => distance::run(&options),
         Command::Applications(options) => distance::applications::run(&options),
+        Command::RoundTrips(options) => distance::round_trips::run(&options),
         Command::Farm(options) => distance::farm::run(&options),
         Command::FarmDay(options) => day::run(&options),
         Command::Figures(options) => figures::run(&options),

@@ -5,6 +5,7 @@ use std::{
     net::SocketAddr,
     ops::Deref,
     sync::{Arc, Mutex, PoisonError},
+    time::{Duration, Instant},
 };
 
 use forebay_fixtures::link::{Link, Tap};
@@ -25,6 +26,12 @@ pub struct Traffic {
     pub missing: u64,
     /// Bytes of replies.
     pub bytes: u64,
+    /// The time in which a call was less than one [round trip](CountingLink::count_round_trips_of) old.
+    pub waited: Duration,
+    #[serde(skip)]
+    round_trip: Duration,
+    #[serde(skip)]
+    last_call: Option<Instant>,
 }
 
 impl Traffic {
@@ -34,6 +41,8 @@ impl Traffic {
             operations: self.operations - before.operations,
             missing: self.missing - before.missing,
             bytes: self.bytes - before.bytes,
+            waited: self.waited - before.waited,
+            ..self
         }
     }
 
@@ -45,6 +54,8 @@ impl Traffic {
         } else if word(12)? == NFS_PROGRAM && word(20)? != 0 {
             let arguments = after_opaque(after_opaque(28)? + 4)?;
             self.calls += 1;
+            let gap = self.last_call.replace(Instant::now()).map_or(Duration::MAX, |last| last.elapsed());
+            self.waited += gap.min(self.round_trip);
             self.operations += if word(16)? == 4 { word(after_opaque(arguments)? + 4)?.into() } else { 1 };
         }
         Some(())
@@ -53,7 +64,7 @@ impl Traffic {
 
 impl fmt::Display for Traffic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { calls, operations, missing, bytes } = self;
+        let Self { calls, operations, missing, bytes, .. } = self;
         write!(f, "{calls} calls, {operations} operations, {missing} NOENT, {:.1} MB", *bytes as f64 / 1e6)
     }
 }
@@ -71,6 +82,10 @@ impl CountingLink {
             Box::new(move |bytes| Some(bytes).inspect(|bytes| records.feed(bytes, &traffic)))
         };
         Ok(Self(Link::start(([127, 0, 0, 1], 0).into(), servers, move |_, _| [tap(), tap()])?, traffic))
+    }
+
+    pub fn count_round_trips_of(&self, round_trip: Duration) {
+        self.1.lock().unwrap_or_else(PoisonError::into_inner).round_trip = round_trip;
     }
 
     pub fn traffic(&self) -> Traffic {
@@ -137,7 +152,8 @@ mod tests {
         for size in 1..stream.len() {
             let (mut records, traffic) = (Records::default(), Mutex::default());
             stream.chunks(size).for_each(|bytes| records.feed(bytes, &traffic));
-            assert_eq!(*traffic.lock().unwrap(), Traffic { calls: 2, operations: 6, missing: 1, bytes: 0 }, "{size}");
+            let Traffic { calls, operations, missing, .. } = *traffic.lock().unwrap();
+            assert_eq!((calls, operations, missing), (2, 6, 1), "{size}");
         }
     }
 }

@@ -1,5 +1,6 @@
 # Runs each of $JOBS as user $USER_ID on a new mount, and prints the digest of its output and its time in milliseconds.
-cp /run/lab/job.sh /run/lab/*.py /run
+find /run/lab -name job.sh -o -name '*.py' | xargs cp -t /run
+[ ! -f /run/lab/prepare.sh ] || sh /run/lab/prepare.sh
 for job in $JOBS; do
 	mount_nfs "$VERSION" "$EXPORT" /mnt/source "hard,noatime,timeo=600"
 	echo "MARK ready $job"

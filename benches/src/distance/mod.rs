@@ -8,6 +8,7 @@ mod names;
 mod profile;
 pub mod recording;
 mod report;
+pub mod round_trips;
 mod route;
 
 use std::{path::PathBuf, time::Duration};
