@@ -40,7 +40,7 @@ impl Lab {
 fn the_crate_nfs_rs_writes_and_reads_a_tree() -> Result<()> {
     let lab = Lab::create()?;
     let mut server = lab.serve()?;
-    // With 4.2, nfs-rs sends an EXCHANGE_ID flag that the Linux server also rejects. See docs/decisions/0006.
+    // With 4.2, nfs-rs sends an EXCHANGE_ID flag that the Linux server also rejects. See docs/internals/server.md.
     in_namespace(&lab.net, || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(tree_through_nfs_rs(&lab, "4.1"))

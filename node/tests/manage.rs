@@ -226,6 +226,30 @@ async fn warm_batches_small_files_and_fetches_each_byte_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn list_of_files_costs_about_as_much_as_their_directory_and_reports_each_path() {
+    let node = Node::new().await;
+    (0..300).for_each(|number| node.put(&format!("d/{number}"), pattern(number, 100 + number)));
+    std::os::unix::fs::symlink("1", node.lab.path("d/link")).unwrap();
+    node.settle().await;
+    // A dense list is found by a listing, and a sparse one by a batch of lookups.
+    for (numbers, is_cached) in [(0..3, false), (3..300, false), (0..300, true), (0..3, true)] {
+        node.upstream().take_calls();
+        let paths: Vec<_> = numbers.clone().map(|number| format!("/data/d/{number}")).collect();
+        let (lines, report) = node.lines("warm", json!({ "paths": paths })).await;
+        let calls = node.upstream().take_calls();
+        assert!(calls.values().sum::<u64>() <= 10 && report.failures.is_empty(), "{calls:?} {report:?}");
+        assert_eq!(lines.len(), paths.len());
+        for ((line, expected), number) in lines.iter().zip(&paths).zip(numbers) {
+            let Line::Path { path, totals, .. } = line else { panic!("{line:?}") };
+            let bytes = if is_cached { totals.present_bytes } else { totals.fetched_bytes };
+            assert_eq!((path, totals.done_files, bytes), (expected, 1, 100 + number as u64));
+        }
+    }
+    let (_, report) = node.lines("warm", json!({ "paths": ["/data/d/link", "/data/d/missing", "/data/d/2"] })).await;
+    assert_eq!((report.totals.present_files, &report.failures[0].path[..]), (2, "/data/d/missing"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn warm_refetches_only_changed_files() {
     let node = Node::new().await;
     for number in 0..20 {
@@ -581,7 +605,7 @@ async fn exhausted_budget_delays_warm_without_failures() {
     let target =
         Target { source: cached, user: superuser(), top, above, name: Bytes::new(), label: "/x".into(), pattern: None };
     let (tally, began) = (progress::Progress::default(), Instant::now());
-    target.warm(&WarmOptions { parallel: 64, pin: false }, &tally).await;
+    target.warm(&WarmOptions { parallel: Some(64), pin: false }, &tally).await;
     let (totals, seconds) = (tally.now().0, began.elapsed().as_secs_f64());
     assert_eq!(
         (totals.failed, totals.fetched_files, totals.fetched_bytes),

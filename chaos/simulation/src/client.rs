@@ -193,8 +193,8 @@ impl Client {
                 let name = &Bytes::from(history.unique_value().to_string());
                 let file = volume.create(user, directory, name, true, plain).await?.file;
                 let rename = history.begin_write(Register::Name(number), volume.attributes(user, &file).await?.fileid);
-                let current = NameIn { directory, name: &Bytes::from("current") };
-                volume.rename(user, NameIn { directory, name }, current, &|_| false).await?;
+                let current = Bytes::from("current");
+                volume.rename(user, NameIn::new(directory, name), NameIn::new(directory, &current), &|_| false).await?;
                 history.acknowledge(rename);
             }
             Action::Resolve(number) => {

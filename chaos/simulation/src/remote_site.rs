@@ -19,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const SERVE_STALE: Duration = Duration::from_secs(300);
 const FILES: usize = 9;
 /// A call that takes longer counts as waiting for the source.
-const PATIENCE: Duration = Duration::from_secs(10);
+const READ_DEADLINE: Duration = Duration::from_secs(10);
 /// Nodes have joined, and agree on the ring, after this long.
 const SETTLING: Duration = Duration::from_secs(20);
 
@@ -171,7 +171,7 @@ impl<'a> Site<'a> {
                 let target = Target { source, user: superuser(), top, above, name, label, pattern: None };
                 let selected =
                     [target.select(Selection { own_stripes_only: true, with_copies, ..Selection::default() })];
-                selected[0].warm(&WarmOptions { parallel: 4, pin: true }, &progress).await;
+                selected[0].warm(&WarmOptions { parallel: Some(4), pin: true }, &progress).await;
                 if !with_copies {
                     names::keep(&selected, true, &progress).await;
                 }
@@ -266,7 +266,7 @@ impl<'a> Site<'a> {
                     let (new, name) = (&Bytes::from("new"), &Bytes::from(number.to_string()));
                     let mode = with_mode(files.stat(path).mode);
                     write(&volume.create(root, directory, new, false, &mode).await?.file).await?;
-                    let (from, to) = (NameIn { directory, name: new }, NameIn { directory, name });
+                    let (from, to) = (NameIn::new(directory, new), NameIn::new(directory, name));
                     volume.rename(root, from, to, &|_| false).await.map(drop)
                 };
                 match kind {
@@ -301,7 +301,7 @@ impl<'a> Site<'a> {
         let calls = nodes.iter().flat_map(|node| (0..FILES).map(move |tool| (node, tool)));
         let calls = calls.flat_map(|(node, tool)| [None, self.tools[tool].pinned].map(|handle| (node, tool, handle)));
         let reads = calls.map(async |((machine, node), tool, handle)| {
-            (*machine, tool, handle.is_some(), persist(PATIENCE, async || read(node, tool, handle).await).await)
+            (*machine, tool, handle.is_some(), persist(READ_DEADLINE, async || read(node, tool, handle).await).await)
         });
         for (machine, number, by_handle, result) in join_all(reads).await {
             let call = format!("file {number} at machine {machine}, by handle: {by_handle}, gives {result:?}");

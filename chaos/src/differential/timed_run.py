@@ -19,7 +19,7 @@ from settings import CACHED, DIRECT
 
 # Two ticks of the filer's clock. Changes within one tick can leave equal attributes, which hides them on any mount.
 TICK_SECONDS = 0.02
-# A node distrusts a version for 2 s (docs/decisions/0008-tentative-versions.md).
+# A node distrusts a version for 2 s (docs/internals/data-path.md).
 AGE_SECONDS = 2.2
 # The steps that need both trees to look the same, and so wait until all out-of-band changes are due.
 _SETTLING = ("settle", "sh", "refused", "hold", "lock")

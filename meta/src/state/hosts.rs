@@ -1,4 +1,4 @@
-//! The hosts that hold NFSv3 locks (decision 59). Their locks are in the lock table, under the host's ID as client ID.
+//! The hosts that hold NFSv3 locks (`docs/internals/locks.md`). Their locks are in the lock table, under the host's ID as client ID.
 //!
 //! A host has no home node, and any node may change its locks. Invariants: a host with lock state has a record, and a
 //! retransmitted call takes effect once.

@@ -23,8 +23,8 @@ use forebay_cache::{
         names,
         outlook::Outlook,
         progress::{self, Failure, Totals},
-        selection::{Exclusions, Selection, WarmLimits},
-        warm::{PARALLEL, PARALLEL_MAX, WarmOptions},
+        selection::{Exclusions, Selection},
+        warm::{PARALLEL_MAX, WarmOptions, warm_all},
     },
 };
 use forebay_exports::source::Source;
@@ -61,6 +61,8 @@ const JOBS_MAX: usize = 4;
 pub(super) const BUSY: &str = "busy";
 /// Time between two lines of progress.
 pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+/// The files of a list that are checked, evicted or unpinned at a time.
+const CONCURRENT_FILES: usize = 16;
 /// Response lines that are buffered for a slow reader.
 const BUFFERED_LINES: usize = 256;
 
@@ -103,7 +105,7 @@ pub struct Request {
     pub paths: Vec<String>,
     /// A glob that selects files by their path relative to each of `paths`.
     pub r#match: Option<String>,
-    /// Concurrent calls to the source: 1 to 256, default 16.
+    /// Concurrent calls to the source: 1 to 256. By default their number adapts to the link.
     pub parallel: Option<usize>,
     /// `warm`: pin as well.
     pub pin: bool,
@@ -168,7 +170,7 @@ impl Task {
                 "{path}: expected a path that begins with an export name, such as /data/models"
             )));
         }
-        if !(1..=PARALLEL_MAX).contains(&self.request.parallel.unwrap_or(PARALLEL)) {
+        if self.request.parallel.is_some_and(|parallel| !(1..=PARALLEL_MAX).contains(&parallel)) {
             return Err(refuse(format!("parallel: expected 1 to {PARALLEL_MAX}")));
         }
         if self.metadata_only && (verb != Verb::Warm || self.request.pin) {
@@ -354,12 +356,11 @@ impl JobContext {
         let permit =
             self.jobs.clone().try_acquire_owned().map_err(|_| Refusal(StatusCode::SERVICE_UNAVAILABLE, busy()))?;
         let (lines, reader) = mpsc::channel(BUFFERED_LINES);
-        let options = WarmOptions { parallel: task.request.parallel.unwrap_or(PARALLEL), pin: task.pins(verb) };
+        let options = WarmOptions { parallel: task.request.parallel, pin: task.pins(verb) };
         let mut selection = Selection::default();
         (selection.exclusions, selection.own_stripes_only, selection.is_listed) =
             (exclusions, pass.own_stripes_only, pass.is_listed);
         selection.with_copies = pass.with_copies;
-        selection.shared_limits = Some(WarmLimits::new(options.parallel));
         let verification = task.verify.map(|percent| Verification { percent, node: self.admin.server.home().node.0 });
         let job = Job {
             admin: self.admin.clone(),
@@ -515,59 +516,42 @@ async fn report(job: &Job) {
     let _ = job.lines.send(Line::Report(report)).await;
 }
 
-/// Runs the job on the paths, and sends each one's totals, stopping if the receiver is gone. Files are processed
-/// concurrently, and directories one at a time. Flushes the cache after a warm, pin or unpin job.
+/// Runs the job on the paths, and sends each one's totals, stopping if the receiver is gone. All paths are warmed together.
+/// Otherwise files are processed concurrently, and directories one at a time. Flushes the cache after a warm, pin or unpin job.
 async fn process_paths(job: &Job, tracker: &Arc<progress::Progress>) {
-    let (began, walk) = (Instant::now(), &Semaphore::new(1));
+    let (found, mut parts) = (targets(job).await, Vec::new());
+    for (path, found) in job.paths.iter().zip(&found) {
+        let progress = tracker.part();
+        parts.push((select(job, path, found, &progress).await, progress));
+    }
+    if job.task.fetches(job.verb) && !job.task.metadata_only {
+        let selected: Vec<_> =
+            parts.iter().filter_map(|(target, progress)| Some((target.as_ref()?, progress))).collect();
+        warm_all(&selected, &job.options).await;
+    }
+    let (parts, walk) = (&parts, &Semaphore::new(1));
     let process = |index: usize| async move {
-        let (path, progress) = (&job.paths[index], tracker.part());
-        let unpins = matches!(job.verb, Verb::Unpin | Verb::Evict);
-        let (mut released, mut outlook) = (0, None);
-        let found = target(job, path, began).await;
-        match &found {
-            Ok(target) => {
-                let _turn = if target.top.kind() == FileKind::Directory { walk.acquire().await.ok() } else { None };
-                let mut target = target.select(job.selection.clone());
-                if unpins || job.task.pins(job.verb) {
-                    released = target.release_stale_pins().await;
-                }
-                outlook = process_target(job, &target, &progress).await.map(Box::new);
-            }
-            Err(error) => {
-                let mut reason = error.to_string();
-                // A pin may be running again by itself while its tree is being swapped.
-                if unpins && error.is_missing() {
-                    released = path.source.release_pins_of(&path.label).await;
-                    reason += "; any files that were pinned by this path are unpinned";
-                }
-                progress.fail(path.label.clone(), reason);
-            }
+        let ((target, progress), mut outlook) = (&parts[index], None);
+        if let Some(target) = target {
+            let _turn = if target.top.kind() == FileKind::Directory { walk.acquire().await.ok() } else { None };
+            outlook = process_target(job, target, progress).await.map(Box::new);
         }
-        if released > 0 {
-            tracing::info!(path = path.label, files = released, "unpinned files that have left the path");
-        }
-        (Line::Path { path: path.label.clone(), totals: progress.now().0, outlook }, found.ok())
+        Line::Path { path: job.paths[index].label.clone(), totals: progress.now().0, outlook }
     };
     // The rows of one path's files must not mix with another's.
-    let concurrency = match (job.task.request.files, job.selection.own_stripes_only) {
-        (true, _) => 1,
-        // The nodes divide `parallel`, but each resolves all paths.
-        (false, true) => job.options.parallel.max(PARALLEL),
-        (false, false) => job.options.parallel,
-    };
-    let mut lines = futures_util::stream::iter(0..job.paths.len()).map(process).buffered(concurrency);
-    let mut targets = Vec::new();
-    while let Some((line, target)) = lines.next().await {
-        targets.extend(target);
+    let concurrency = if job.task.request.files { 1 } else { job.options.parallel.unwrap_or(CONCURRENT_FILES) };
+    let mut lines = futures_util::stream::iter(0..parts.len()).map(process).buffered(concurrency);
+    while let Some(line) = lines.next().await {
         if job.lines.send(line).await.is_err() {
             return;
         }
     }
+    let mut targets: Vec<_> = found.iter().flatten().collect();
     if job.task.pins_or_fetches(job.verb) && !job.task.metadata_only && !job.selection.with_copies {
         let targets: Vec<_> = targets.iter().map(|target| target.select(job.selection.clone())).collect();
         names::keep(&targets, job.options.pin, tracker).await;
     }
-    if matches!(job.verb, Verb::Unpin | Verb::Evict) && targets.iter().any(|it| it.source.upkeep().is_some()) {
+    if matches!(job.verb, Verb::Unpin | Verb::Evict) && targets.iter().any(|it| it.source.keeps_names()) {
         let pinned = pinned_sources(&job.admin).await;
         targets.retain(|target| !pinned.iter().any(|source| Arc::ptr_eq(source, &target.source)));
         targets.dedup_by_key(|target| target.above.as_ref().map(|above| above.key()));
@@ -583,26 +567,62 @@ async fn process_paths(job: &Job, tracker: &Arc<progress::Progress>) {
     }
 }
 
-async fn target(job: &Job, path: &ResolvedPath, began: Instant) -> Result<Target, PathError> {
-    let (top, ancestors) = path.source.resolve_path_since(&path.user, &decode_path(&path.relative), began).await?;
-    let name = path.relative.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
-    Ok(Target {
-        source: path.source.clone(),
-        user: path.user.clone(),
-        top,
-        above: ancestors,
-        name: decode_path(name).into(),
-        label: path.label.clone(),
-        pattern: job.pattern.clone(),
-    })
+/// Resolves the paths, those of one export together.
+async fn targets(job: &Job) -> Vec<Result<Target, PathError>> {
+    let mut targets = Vec::new();
+    for paths in job.paths.chunk_by(|one, other| Arc::ptr_eq(&one.source, &other.source)) {
+        let relative: Vec<_> = paths.iter().map(|path| decode_path(&path.relative)).collect();
+        let found = paths[0].source.resolve_paths(&paths[0].user, &relative, job.selection.is_listed).await;
+        targets.extend(paths.iter().zip(found).map(|(path, found)| {
+            let name = path.relative.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
+            found.map(|(top, above)| Target {
+                source: path.source.clone(),
+                user: path.user.clone(),
+                top,
+                above,
+                name: decode_path(name).into(),
+                label: path.label.clone(),
+                pattern: job.pattern.clone(),
+            })
+        }));
+    }
+    targets
 }
 
+/// Selects a path's files or reports its error, and releases the pins of files that have left it.
+async fn select<'a>(
+    job: &Job,
+    path: &ResolvedPath,
+    found: &'a Result<Target, PathError>,
+    progress: &progress::Progress,
+) -> Option<SelectedTarget<'a>> {
+    let (unpins, mut released) = (matches!(job.verb, Verb::Unpin | Verb::Evict), 0);
+    let mut selected = found.as_ref().map(|target| target.select(job.selection.clone()));
+    match &mut selected {
+        Ok(target) if unpins || job.task.pins(job.verb) => released = target.release_stale_pins().await,
+        Ok(_) => {}
+        Err(error) => {
+            let mut reason = error.to_string();
+            // A pin may be running again by itself while its tree is being swapped.
+            if unpins && error.is_missing() {
+                released = path.source.release_pins_of(&path.label).await;
+                reason += "; any files that were pinned by this path are unpinned";
+            }
+            progress.fail(path.label.clone(), reason);
+        }
+    }
+    if released > 0 {
+        tracing::info!(path = path.label, files = released, "unpinned files that have left the path");
+    }
+    selected.ok()
+}
+
+/// Does what remains after the warming.
 async fn process_target(job: &Job, target: &SelectedTarget<'_>, tracker: &progress::Progress) -> Option<Outlook> {
     match job.verb {
         Verb::Warm if job.task.metadata_only => target.warm_metadata(tracker).await,
-        Verb::Warm => target.warm(&job.options, tracker).await,
-        Verb::Pin if !job.task.request.no_warm => target.warm(&job.options, tracker).await,
-        Verb::Pin => target.pin(true, tracker).await,
+        Verb::Pin if job.task.request.no_warm => target.pin(true, tracker).await,
+        Verb::Warm | Verb::Pin => {}
         Verb::Unpin => target.pin(false, tracker).await,
         Verb::Evict => target.evict(tracker).await,
         Verb::Check if job.task.request.files && job.files.is_none() => {

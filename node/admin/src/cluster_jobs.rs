@@ -14,7 +14,6 @@ use forebay_cache::manage::{
     inspection::CheckedFile,
     outlook::Outlook,
     progress::{Failure, Totals},
-    warm::PARALLEL,
 };
 use forebay_cluster::rpc::Rpc as _;
 use forebay_meta::state::NodeState;
@@ -238,7 +237,7 @@ impl ClusterJob {
     /// Under `serve_stale`, has the nodes pin their second copies, which the owners have by now. Returns the failures.
     async fn pin_copies(&self) -> Vec<Failure> {
         let keeps_names =
-            || sources_of(&self.queries.admin, &self.task.request.paths).iter().any(|it| it.upkeep().is_some());
+            || sources_of(&self.queries.admin, &self.task.request.paths).iter().any(|it| it.keeps_names());
         if !self.task.pins(self.verb) || self.queries.peers().is_empty() || !keeps_names() {
             return Vec::new();
         }
@@ -341,8 +340,8 @@ impl ClusterJob {
 
     /// The task of one node. The nodes share the calls to the source that were asked for.
     fn task_of_node(&self) -> Task {
-        let parallel = self.task.request.parallel.unwrap_or(PARALLEL).div_ceil(self.queries.peers().len() + 1);
-        Task { request: Request { parallel: Some(parallel), ..self.task.request.clone() }, ..self.task.clone() }
+        let parallel = self.task.request.parallel.map(|all| all.div_ceil(self.queries.peers().len() + 1));
+        Task { request: Request { parallel, ..self.task.request.clone() }, ..self.task.clone() }
     }
 
     async fn add(&self, node: u64, outcome: &mut Outcome, line: Line) {

@@ -1,49 +1,12 @@
-//! Caches ACLs, which NFSv3 clients request for every file that they list and every directory in which they create one.
+//! The ACLs that mutations depend on, which come from the source itself.
+
 use std::{borrow::Cow, sync::Arc, time::Instant};
 
 use forebay_vfs::{Credentials, SetAttributes, SourceError, acl::Acl, remote::SourceCalls as _};
 
-use crate::{
-    CachedFile, CachedSource,
-    context::Miss,
-    file::{CoarseTime, FileState, digest},
-    for_client,
-    policy::OPEN_VALIDITY,
-};
+use crate::{CachedFile, CachedSource, file::CoarseTime, for_client, policy::OPEN_VALIDITY};
 
 impl CachedSource {
-    pub(crate) async fn acl(&self, user: &Credentials, file: &Arc<CachedFile>) -> Result<Acl, SourceError> {
-        let stat = self.directories.stat();
-        self.attributes.revalidate(user, file, stat, Instant::now()).await?;
-        let acl = match self.cached_acl(user, file) {
-            Some(acl) => Ok(acl),
-            None => self.context.share((Miss::Acl, file.key(), user), || self.fetch_acl(user, file)).await,
-        };
-        acl.or_else(|error| {
-            self.attributes.or_stale(file, stat, error)?;
-            file.state().acl(digest(user), CoarseTime::NEVER).cloned().ok_or(error)
-        })
-    }
-
-    fn cached_acl(&self, user: &Credentials, file: &CachedFile) -> Option<Acl> {
-        let (cutoff, state) = (self.attributes.access_cutoff(file, Instant::now()), file.state());
-        state.acl(digest(user), cutoff).filter(|_| state.changing == 0).cloned()
-    }
-
-    async fn fetch_acl(&self, user: &Credentials, file: &Arc<CachedFile>) -> Result<Acl, SourceError> {
-        if let Some(acl) = self.cached_acl(user, file) {
-            return Ok(acl);
-        }
-        let version_of = |state: &FileState| (state.version_id(), state.attributes.change);
-        let (stamp, version) = (self.attributes.stamp_request(), version_of(&file.state()));
-        let acl = self.acl_at_source(user, file).await?;
-        let mut state = file.state();
-        if state.changing == 0 && state.epoch <= stamp.epoch && version_of(&state) == version {
-            state.set_acl(digest(user), acl.clone(), CoarseTime::at(stamp.at), &self.attributes.access_overflow);
-        }
-        Ok(acl)
-    }
-
     pub(crate) async fn acl_at_source(&self, user: &Credentials, file: &Arc<CachedFile>) -> Result<Acl, SourceError> {
         let acl = self.context.remote.acl(&for_client(user), &file.id()).await;
         acl.map_err(|error| self.attributes.mark_if_stale(file, error))

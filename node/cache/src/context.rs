@@ -11,7 +11,8 @@ use std::{
 use bytes::Bytes;
 use forebay_percore::ReadMostly;
 use forebay_vfs::{
-    Credentials, SourceFsid, SpaceAttributes, remote::RemoteSource, shared_calls::SharedCalls, volume::caching::Client,
+    Credentials, SeekWhat, SourceFsid, SpaceAttributes, remote::RemoteSource, shared_calls::SharedCalls,
+    volume::caching::Client,
 };
 use parking_lot::Mutex;
 
@@ -19,6 +20,16 @@ use crate::{
     CachedOptions, OnPartition, Policy, counters::CachedCounters, file::Freshness, journal::Journal,
     ownership::Ownership, prefetch::ledger::Ledger, source_clock::SourceClock, waits::Waits,
 };
+
+/// What neither the attributes nor the chunks of an object contain: see [`facts`](crate::facts).
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Fact {
+    Link,
+    Acl,
+    XattrNames,
+    Xattr(Bytes),
+    Seek(u64, SeekWhat),
+}
 
 /// An operation on an object that has missed the cache.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -31,8 +42,7 @@ pub(crate) enum Miss {
     Check,
     /// A revalidation with [`Freshness::Now`].
     AtSource,
-    Acl,
-    ReadLink,
+    Fact(Fact),
     /// The lookup of a name, with the freshness that its directory needs.
     Lookup(Bytes, Freshness),
     /// An OPEN for reading.

@@ -70,6 +70,8 @@ impl DentryBudget {
 #[derive(Debug)]
 pub(crate) struct DentryCache {
     entries: HashTable<Dentry>,
+    /// Those that are no longer served. They only say what a mutation may expect.
+    retired: HashTable<Dentry>,
     listed: Option<Box<ListedNames>>,
     budget: Arc<DentryBudget>,
     /// Whether the directory is in the queue for the eviction of names, and has been searched since its last turn.
@@ -96,7 +98,8 @@ struct Dentry {
 
 impl DentryCache {
     pub fn new(budget: Arc<DentryBudget>) -> Self {
-        Self { entries: HashTable::new(), listed: None, budget, is_queued: false, is_used: AtomicBool::new(false) }
+        let (entries, retired) = Default::default();
+        Self { entries, retired, listed: None, budget, is_queued: false, is_used: AtomicBool::new(false) }
     }
 
     pub(crate) fn take_used(&mut self) -> bool {
@@ -112,6 +115,23 @@ impl DentryCache {
         let digest = self.budget.digest(name);
         let dentry = self.entries.find(digest.hash(), |dentry| dentry.digest == digest)?;
         Some((dentry.target != Key::NONE).then(|| dentry.target.into()))
+    }
+
+    /// The key that a name resolved to before [`DentryCache::retire`].
+    pub(crate) fn get_retired(&self, name: &[u8]) -> Option<u128> {
+        let digest = self.budget.digest(name);
+        Some(self.retired.find(digest.hash(), |dentry| dentry.digest == digest)?.target.into())
+    }
+
+    /// Stops serving all dentries, and keeps the positive ones.
+    pub(crate) fn retire(&mut self) {
+        self.clear_listing();
+        let before = self.entries.len() + self.retired.len();
+        for dentry in std::mem::take(&mut self.entries).into_iter().filter(|dentry| dentry.target != Key::NONE) {
+            let digest = dentry.digest;
+            self.retired.entry(digest.hash(), |it| it.digest == digest, |it| it.digest.hash()).insert(dentry);
+        }
+        self.budget.grow((before - self.retired.len()) as i64);
     }
 
     /// Caches a dentry. Returns `false` if it is new and the budget is exhausted.
@@ -150,9 +170,11 @@ impl DentryCache {
     }
 
     fn remove_cases(&mut self, digest: Digest) {
-        while let Ok(dentry) = self.entries.find_entry(digest.hash(), |dentry| dentry.digest.hash() == digest.hash()) {
-            dentry.remove();
-            self.budget.grow(1);
+        for table in [&mut self.entries, &mut self.retired] {
+            while let Ok(dentry) = table.find_entry(digest.hash(), |dentry| dentry.digest.hash() == digest.hash()) {
+                dentry.remove();
+                self.budget.grow(1);
+            }
         }
     }
 
@@ -182,8 +204,8 @@ impl DentryCache {
 
     pub fn clear(&mut self) {
         self.clear_listing();
-        self.budget.left.fetch_add(self.entries.len() as i64, Ordering::Relaxed);
-        self.entries = HashTable::new();
+        self.budget.grow((self.entries.len() + self.retired.len()) as i64);
+        (self.entries, self.retired) = Default::default();
     }
 }
 

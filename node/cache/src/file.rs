@@ -18,9 +18,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
 use forebay_meta::state::FileKey;
-use forebay_vfs::{Credentials, FileAttributes, FileKind, ObjectId, SourceFsid, SourceHandle, acl::Acl};
+use forebay_vfs::{Credentials, FileAttributes, FileKind, ObjectId, SourceFsid, SourceHandle};
 use parking_lot::{Mutex, MutexGuard};
 
 pub use self::access::{CoarseTime, digest};
@@ -173,7 +172,7 @@ pub struct FileState {
     cold: Option<Box<ColdState>>,
 }
 
-/// State that only directories, symbolic links and files that are being read need.
+/// State that only directories and files that are being read need.
 #[derive(Debug, Default)]
 pub struct ColdState {
     /// The read-ahead streams.
@@ -181,10 +180,6 @@ pub struct ColdState {
     pub(crate) churn: Churn,
     /// The credentials for read-ahead.
     pub reads_as: Option<Credentials>,
-    /// The target of a symbolic link.
-    pub link: Option<Bytes>,
-    /// The ACL, with the digest of the last user who read it and the time of the request. It expires like an access mask.
-    pub acl: Option<Box<(u64, CoarseTime, Acl)>>,
     /// The cookie verifier of the source's last page.
     pub verifier: u64,
     /// The directory's latest listing, which the next page may continue.
@@ -195,7 +190,7 @@ pub struct ColdState {
     unread: Vec<prefetched::Unread>,
     /// The latest lookup or listing that led to this directory.
     pub(crate) found: Option<Box<Found>>,
-    /// Whether the directory had a default ACL at that time. Unlike `acl`, it survives the creation of entries.
+    /// Whether the directory had a default ACL at that time. Unlike its ACL, this survives the creation of entries.
     pub(crate) has_default_acl: Option<(CoarseTime, bool)>,
     /// The file has changed since this state was allocated, and within its current attribute timeout.
     has_changed: bool,
@@ -556,10 +551,6 @@ impl FileState {
         self.flight = None;
         self.clear_dentries();
         self.clear_access();
-        if let Some(cold) = &mut self.cold {
-            // A source that reuses filehandles may have given this one to another symbolic link.
-            cold.link = None;
-        }
     }
 
     /// Forces the next access to revalidate. With `epoch`, replies to requests in flight are not cached either.
@@ -612,17 +603,22 @@ impl FileState {
         true
     }
 
+    /// Drops the access masks, and with them the [facts](crate::facts).
     pub(crate) fn clear_access(&mut self) {
         self.access = None;
         if let Some(cold) = &mut self.cold {
-            (cold.search_proven, cold.acl) = (None, None);
+            cold.search_proven = None;
         }
     }
 
     fn clear_dentries(&mut self) {
+        self.end_dentries(DentryCache::clear);
+    }
+
+    fn end_dentries(&mut self, end: fn(&mut DentryCache)) {
         if let Some(cold) = &mut self.cold {
             cold.may_hide_change = false;
-            cold.dentries.iter_mut().for_each(DentryCache::clear);
+            cold.dentries.iter_mut().for_each(end);
         }
     }
 
@@ -673,7 +669,7 @@ impl FileState {
         self.clear_access();
         self.asked = None;
         if let Some(cold) = &mut self.cold {
-            (cold.link, cold.unread) = (None, Vec::new());
+            cold.unread = Vec::new();
         }
     }
 

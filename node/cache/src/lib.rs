@@ -1,7 +1,7 @@
 //! The write-through read cache in front of a source.
 //!
 //! [`CachedSource`] consists of parts that each use only the ones before them: the attribute cache, the data cache, the
-//! directory cache and the prefetcher. [`RemoteSource`] speaks the source's protocol, [`Cache`] stores the chunks, and
+//! directory cache, the facts and the prefetcher. [`RemoteSource`] speaks the source's protocol, [`Cache`] stores the chunks, and
 //! the server handles opens and locks.
 //!
 //! Invariants:
@@ -21,6 +21,8 @@ mod dentries;
 mod dir_page;
 mod directory;
 mod earlier_releases;
+mod fact_reads;
+mod facts;
 mod file;
 mod freshness;
 mod inheritance;
@@ -45,7 +47,7 @@ mod single_flight;
 mod source_clock;
 mod stored_names;
 pub mod tiers;
-mod uncached;
+mod unlinking;
 mod version;
 mod volume;
 mod waits;
@@ -73,6 +75,7 @@ use self::{
     counters::CachedCounters,
     data::DataCache,
     directory::DirectoryCache,
+    facts::Facts,
     inheritance::InheritanceQueue,
     journal::Journal,
     ownership::Standalone,
@@ -112,6 +115,8 @@ pub struct CachedSource {
     attributes: Arc<AttributeCache>,
     data: Arc<DataCache>,
     directories: Arc<DirectoryCache>,
+    facts: Arc<Facts>,
+    runs: Arc<unlinking::Runs>,
     prefetcher: Arc<Prefetcher>,
     repair: Arc<Repair>,
     names: Arc<StoredNames>,
@@ -211,6 +216,8 @@ impl CachedSource {
         Arc::new(Self {
             client: Client::Reader,
             first: None,
+            facts: Arc::new(Facts::new(context.clone(), attributes.clone())),
+            runs: Arc::default(),
             context,
             attributes,
             data,
@@ -241,6 +248,8 @@ impl CachedSource {
             data: self.data.clone(),
             prefetcher: Arc::new(self.prefetcher.view(directories.clone())),
             directories,
+            facts: self.facts.clone(),
+            runs: self.runs.clone(),
             repair: self.repair.clone(),
             names: self.names.clone(),
             inheritances: self.inheritances.clone(),
@@ -274,6 +283,7 @@ impl CachedSource {
         let old = self.context.set_options(options);
         self.attributes.reconfigure(&old, &options);
         self.directories.pages.set_capacity(options.page_bytes_max());
+        self.facts.set_capacity(options.fact_bytes_max());
         self.prefetcher.reconfigure(&options);
     }
 
@@ -308,7 +318,8 @@ impl CachedSource {
 
     /// Keeps the export's stored names from being served, on all nodes and for good. Returns whether that is certain.
     pub async fn void_stored_names(&self) -> bool {
-        self.context.journal.close().await
+        let journal = &self.context.journal;
+        !self.context.serves_stale() && !journal.is_open() || journal.close().await
     }
 
     /// Does the periodic work for outages. Call it about once a second.

@@ -11,12 +11,14 @@
 pub mod inspection;
 pub mod names;
 pub mod outlook;
+mod paths;
 pub mod progress;
 mod queue;
 pub mod selection;
 mod stale_pins;
 mod walk;
 pub mod warm;
+mod window;
 
 use std::{
     collections::HashSet,
@@ -144,10 +146,7 @@ impl CachedSource {
 
     /// As [`CachedSource::resolve_path`], for one of the paths of a command that `began` earlier. They share the
     /// lookups of their directories.
-    ///
-    /// # Errors
-    /// See [`CachedSource::resolve_path`].
-    pub async fn resolve_path_since(
+    async fn resolve_path_since(
         self: &Arc<Self>,
         user: &Credentials,
         path: &[u8],
@@ -364,10 +363,7 @@ impl SelectedTarget<'_> {
     pub async fn evict(&self, progress: &Progress) {
         let (mut walk, mut dirs) = (self.walk(), HashSet::new());
         while let Some(step) = walk.next().await {
-            let finished_dir = match &step {
-                Step::Page { dir: Some(dir), complete: true, .. } => Some(*dir),
-                _ => None,
-            };
+            let finished_dir = step.finished_directory();
             self.evict_names(&step).await;
             for entry in self.files_of(step, progress, &Stripes(None)) {
                 let removed = self.source.data.cache.remove_file(entry.key).await;

@@ -7,7 +7,7 @@ use crate::{
 
 /// Approximate memory for the metadata of one object: its cache entry, its dentry and its entry in a directory page.
 pub(crate) const OBJECT_BYTES: u64 = 600;
-/// Dentries and directory pages may each take `1 / NAMES_SHARE` of the metadata memory.
+/// Dentries, directory pages and facts may each take `1 / NAMES_SHARE` of the metadata memory.
 const NAMES_SHARE: u64 = 8;
 /// The access masks of objects with many users may take `1 / ACCESS_SHARE` of the metadata memory.
 const ACCESS_SHARE: u64 = 16;
@@ -53,6 +53,11 @@ impl CachedOptions {
     /// The maximum number of cached dentries.
     pub(crate) fn dentries_max(&self) -> i64 {
         (self.metadata_bytes / NAMES_SHARE / DENTRY_BYTES).cast_signed()
+    }
+
+    /// The memory limit for link targets, ACLs, extended attributes and holes.
+    pub(crate) fn fact_bytes_max(&self) -> u64 {
+        self.metadata_bytes / NAMES_SHARE
     }
 
     /// The memory limit for directory pages.

@@ -4,14 +4,16 @@ use std::{sync::Arc, time::Instant};
 
 use bytes::Bytes;
 use forebay_vfs::{
-    AccessMask, Credentials, FileAttributes, SourceError, SourceFsid, SourceHandle,
+    AccessMask, Credentials, FileAttributes, SourceError, SourceFsid, SourceHandle, SpaceAttributes,
+    remote::SourceCalls as _,
     volume::{EntrySink, ListLimits},
 };
 
 use crate::{
     CachedFile, CachedOptions, CachedSource, Policy,
     directory::{CachedName, ListRequest, Reader},
-    file::Freshness,
+    file::{Freshness, Needs},
+    for_client,
     freshness::Operation,
 };
 
@@ -84,6 +86,27 @@ impl CachedSource {
         file: &Arc<CachedFile>,
     ) -> Result<FileAttributes, SourceError> {
         self.attributes.attributes(user, file, self.client).await
+    }
+
+    /// What an operation on an object's attributes needs, as far as the prefetcher can provide it.
+    #[inline]
+    pub(crate) fn needs_of(&self, operation: Operation) -> Needs {
+        let is_recent = operation != Operation::Read && self.policy().has_recent_attributes();
+        if is_recent { Needs::ATTRIBUTES | Needs::FRESH } else { Needs::ATTRIBUTES }
+    }
+
+    /// Fetches the space attributes of the object's file system. In an outage they are the last that the source gave.
+    pub async fn space(&self, user: &Credentials, file: &CachedFile) -> Result<SpaceAttributes, SourceError> {
+        match self.context.remote.space(&for_client(user), &file.id()).await {
+            Ok(space) => {
+                self.context.last_space.lock().insert(file.fsid(), space);
+                Ok(space)
+            }
+            Err(error) => {
+                self.attributes.or_stale(file, Operation::Read, error)?;
+                self.context.last_space.lock().get(&file.fsid()).copied().ok_or(error)
+            }
+        }
     }
 
     /// A user's access mask, if it is cached and valid.

@@ -8,7 +8,7 @@ use forebay_vfs::{
     remote::{DirectoryChange, OpenPin},
 };
 
-use crate::{CachedFile, CachedSource, SILLY_RENAME_PREFIX, for_client};
+use crate::{CachedFile, CachedSource, SILLY_RENAME_PREFIX, for_client, unlinking::Named};
 
 /// How often the removal of a silly-rename name is retried, which takes about an hour in all.
 const SILLY_REMOVE_RETRIES: u32 = 120;
@@ -67,17 +67,15 @@ impl CachedSource {
     pub(crate) async fn silly_rename(
         self: &Arc<Self>,
         user: &Credentials,
-        dir: &Arc<CachedFile>,
-        name: &[u8],
+        from: &Named<'_>,
     ) -> Result<(DirectoryChange, Option<SillyRename>), SourceError> {
-        let silly_name = self.silly_name();
-        let file = self.cached_object(dir, name);
-        if let Some(root) = self.silly_rename_dir(user, dir, file.as_deref()).await
-            && let Ok((change, _, _)) = self.rename(user, (dir, name), (&root, &silly_name), None).await
+        let (dir, silly_name) = (from.dir, self.silly_name());
+        if let Some(root) = self.silly_rename_dir(user, dir, from.object.as_deref()).await
+            && let Ok((change, _, _)) = self.rename_named(user, from, &self.named(&root, &silly_name), false).await
         {
             return Ok((change, Some(self.silly_guard(&root, silly_name, user))));
         }
-        let (change, _, _) = self.rename(user, (dir, name), (dir, &silly_name), None).await?;
+        let (change, _, _) = self.rename_named(user, from, &self.named(dir, &silly_name), false).await?;
         Ok((change, Some(self.silly_guard(dir, silly_name, user))))
     }
 

@@ -17,8 +17,8 @@ use forebay_vfs::{
     referral::Referral,
     remote::{DirectoryChange, LookupOptions, LookupTarget, OpenPin, SourceCalls as _},
     volume::{
-        AccessAndAttributes, Created, EntrySink, FileAt, ListLimits, MaxAge, NameIn, NeedsPin, Object, PinnedFile,
-        Renamed, Volume, WriteDone,
+        AccessAndAttributes, Basis, Created, EntrySink, FileAt, ListLimits, MaxAge, NameIn, NeedsPin, Object,
+        PinnedFile, Renamed, Resolved, Volume, WriteDone,
         caching::{CachingVolume, Stateless, StatelessCall},
         downcast, downcast_arc,
     },
@@ -31,6 +31,7 @@ use crate::{
     file::{Needs, Retained},
     freshness::Operation,
     journal::Subject,
+    unlinking::Named,
 };
 
 mod caching;
@@ -83,11 +84,8 @@ enum UnlinkPlan {
 }
 
 impl UnlinkPlan {
-    fn to_silly_rename(&self) -> Option<&Arc<CachedFile>> {
-        match self {
-            Self::SillyRename(file) => Some(file),
-            _ => None,
-        }
+    fn is_silly_rename(&self) -> bool {
+        matches!(self, Self::SillyRename(_))
     }
 
     fn into_pinned(self, silly: Option<super::SillyRename>) -> Option<PinnedFile> {
@@ -103,7 +101,7 @@ impl CachedVolume {
     /// What a GETATTR needs, as far as the prefetcher can provide it.
     #[inline]
     fn stat_needs(&self) -> Needs {
-        if self.0.policy().has_recent_attributes() { Needs::ATTRIBUTES | Needs::FRESH } else { Needs::ATTRIBUTES }
+        self.0.needs_of(Operation::Attributes(self.0.client))
     }
 
     fn open_needs(&self) -> Needs {
@@ -246,41 +244,38 @@ impl CachedVolume {
     async fn unlink<T, F: Future<Output = Result<T>>>(
         &self,
         user: &Credentials,
-        entry: NameIn<'_>,
+        Named { dir, name, .. }: &Named<'_>,
         mutation: impl Fn() -> F,
     ) -> Result<T> {
-        let dir = downcast_arc(entry.directory)?;
-        match self.attempt(user, &dir, mutation()).await {
+        match self.attempt(user, dir, mutation()).await {
             Err(SourceError::Errno(libc::ENOTEMPTY | libc::EEXIST))
-                if self.0.remove_hidden(user, &dir, entry.name).await == Ok(true) =>
+                if self.0.remove_hidden(user, dir, name).await == Ok(true) =>
             {
-                self.attempt(user, &dir, mutation()).await
+                self.attempt(user, dir, mutation()).await
             }
             result => result,
         }
     }
 
+    /// A name in `dir` as the caller has resolved it, or else by a lookup.
+    async fn named<'a>(&self, user: &Credentials, dir: &'a Arc<CachedFile>, entry: NameIn<'a>) -> Result<Named<'a>> {
+        let Some(Resolved { object, evidence }) = entry.resolved else {
+            return self
+                .on(user, dir, Box::pin(self.0.resolve_to_change(user, (dir, entry.name), Basis::Lookup)))
+                .await;
+        };
+        Ok(Named { dir, name: entry.name, object: object.as_ref().map(downcast_arc).transpose()?, evidence: *evidence })
+    }
+
     /// Prepares the removal of a name. If a client has the file open, it is kept open at the source, or else needs a
     /// silly rename.
-    async fn plan_unlink(&self, user: &Credentials, entry: NameIn<'_>, needs_pin: NeedsPin<'_>) -> Result<UnlinkPlan> {
-        let dir = downcast_arc(entry.directory)?;
-        let found = match self.0.lookup_now(user, &dir, entry.name) {
-            Some(found) => found,
-            None => self.on(user, &dir, self.0.lookup(user, &dir, entry.name)).await,
-        };
-        let file = match found {
-            Ok(file) if file.kind() == FileKind::Regular => file,
-            Ok(_) | Err(SourceError::Errno(libc::ENOENT | libc::EACCES)) => return Ok(UnlinkPlan::Unlink),
-            // The file may be open, so it must not be removed.
-            Err(error) => return Err(error),
-        };
-        if !needs_pin(&*file) {
-            return Ok(UnlinkPlan::Unlink);
-        }
-        Ok(match self.0.keep_open(user, &file).await.ok().flatten() {
+    async fn plan_unlink(&self, user: &Credentials, entry: &Named<'_>, needs_pin: NeedsPin<'_>) -> UnlinkPlan {
+        let file = entry.object.clone().filter(|file| file.kind() == FileKind::Regular && needs_pin(&**file));
+        let Some(file) = file else { return UnlinkPlan::Unlink };
+        match self.0.keep_open(user, &file).await.ok().flatten() {
             Some(pin) => UnlinkPlan::Pin(file, pin),
             None => UnlinkPlan::SillyRename(file),
-        })
+        }
     }
 }
 
@@ -344,7 +339,10 @@ impl Volume for CachedVolume {
         let attributes = |file: &CachedFile| match max_age {
             MaxAge::Since(began) => self.0.attributes_since(file, began),
             MaxAge::AttributeTimeout => self.0.attributes.attributes_now(file, Operation::Read),
-            MaxAge::Unlimited => file.state().last_attributes().cloned(),
+            MaxAge::Unlimited => {
+                let state = file.state();
+                Some(self.0.attributes.client_attributes(&state, state.last_attributes()?.clone()))
+            }
         };
         downcast(object).map(attributes).transpose()
     }
@@ -586,18 +584,30 @@ impl Volume for CachedVolume {
         linked
     }
 
+    async fn resolve_to_change(
+        &self,
+        user: &Credentials,
+        dir: &Arc<dyn Object>,
+        name: &[u8],
+        basis: Basis,
+    ) -> Result<Resolved> {
+        let dir = downcast_arc(dir)?;
+        let Named { object, evidence, .. } =
+            self.on(user, &dir, pin!(self.0.resolve_to_change(user, (&dir, name), basis))).await?;
+        Ok(Resolved { object: object.map(|object| object as _), evidence })
+    }
+
     async fn remove(
         &self,
         user: &Credentials,
         entry: NameIn<'_>,
         needs_pin: NeedsPin<'_>,
     ) -> Result<(DirectoryChange, Option<PinnedFile>)> {
-        let plan = self.plan_unlink(user, entry, needs_pin).await?;
-        let silly_rename = plan.to_silly_rename().is_some();
         let dir = downcast_arc(entry.directory)?;
-        let victim = self.object_at(user, &dir, entry.name).await?;
-        let removed = self.unlink(user, entry, || self.0.remove(user, &dir, entry.name, silly_rename)).await;
-        self.record_mutation(removed.as_ref().err(), [Some(&dir), victim.as_deref()]).await;
+        let entry = self.named(user, &dir, entry).await?;
+        let plan = self.plan_unlink(user, &entry, needs_pin).await;
+        let removed = self.unlink(user, &entry, || self.0.remove_named(user, &entry, plan.is_silly_rename())).await;
+        self.record_mutation(removed.as_ref().err(), [Some(&dir), entry.object.as_deref()]).await;
         let (change, silly) = removed?;
         Ok((change, plan.into_pinned(silly)))
     }
@@ -610,13 +620,11 @@ impl Volume for CachedVolume {
         needs_pin: NeedsPin<'_>,
     ) -> Result<Renamed> {
         reject_reserved(to.name)?;
-        let plan = self.plan_unlink(user, to, needs_pin).await?;
         let (source, target) = (downcast_arc(from.directory)?, downcast_arc(to.directory)?);
-        let rename = || self.0.rename(user, (&source, from.name), (&target, to.name), plan.to_silly_rename());
-        let moved = self.object_at(user, &source, from.name).await?;
-        let victim = self.object_at(user, &target, to.name).await?;
-        let renamed = self.unlink(user, to, rename).await;
-        let changed = [Some(&*source), Some(&*target), moved.as_deref(), victim.as_deref()];
+        let (from, to) = (self.named(user, &source, from).await?, self.named(user, &target, to).await?);
+        let plan = self.plan_unlink(user, &to, needs_pin).await;
+        let renamed = self.unlink(user, &to, || self.0.rename_named(user, &from, &to, plan.is_silly_rename())).await;
+        let changed = [Some(&*source), Some(&*target), from.object.as_deref(), to.object.as_deref()];
         self.record_mutation(renamed.as_ref().err(), changed).await;
         let (from, to, silly) = renamed?;
         Ok(Renamed { from, to, replaced: plan.into_pinned(silly) })
@@ -650,8 +658,9 @@ impl Volume for CachedVolume {
         if link.kind() == FileKind::Symlink {
             self.open_statelessly(user, link, Stateless::Nfs3, StatelessCall::GetAttr, Instant::now()).await?;
         }
-        let link = downcast(&**link)?;
-        self.or_stored(self.on(user, link, self.0.read_link(user, link)).await, || self.0.names.read_link(link)).await
+        let link = downcast_arc(link)?;
+        self.or_stored(self.on(user, &link, self.0.read_link(user, &link)).await, || self.0.names.read_link(&link))
+            .await
     }
 
     async fn read_directory(
@@ -749,13 +758,13 @@ impl Volume for CachedVolume {
     }
 
     async fn xattr_get(&self, user: &Credentials, object: &Arc<dyn Object>, name: &[u8]) -> Result<Bytes> {
-        let file = downcast(&**object)?;
-        self.on(user, file, self.0.xattr_get(user, file, name)).await
+        let file = downcast_arc(object)?;
+        self.on(user, &file, self.0.xattr_get(user, &file, name)).await
     }
 
     async fn xattr_list(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<Vec<Bytes>> {
-        let file = downcast(&**object)?;
-        self.on(user, file, self.0.xattr_list(user, file)).await
+        let file = downcast_arc(object)?;
+        self.on(user, &file, self.0.xattr_list(user, &file)).await
     }
 
     async fn xattr_set(

@@ -25,8 +25,8 @@ use super::{
     file::{CarriedContent, MutationOutcome, RequestStamp},
     for_client,
     inheritance::{leaves_data, may_inherit, proposal},
-    policy::OPEN_VALIDITY,
     source_clock::Witness,
+    unlinking::Named,
 };
 
 /// The maximum size in chunks of a file whose cached data is carried across a WRITE. Larger files are fetched again.
@@ -257,8 +257,8 @@ impl CachedSource {
         let stamp = self.attributes.stamp_request();
         let created = self.context.remote.create(&for_client(user), &dir.id(), name, exclusive, set).await;
         let created = created.map_err(|error| self.attributes.mark_if_stale(dir, error))?;
-        let file = self.admit_created(user, mutation, name, &created, stamp).await;
-        Ok((file, created.created, for_clients(dir, created.directory)))
+        let (file, change) = self.admit_created(user, mutation, name, &created, stamp).await;
+        Ok((file, created.created, change))
     }
 
     /// Creates an object other than a regular file.
@@ -275,8 +275,7 @@ impl CachedSource {
         let stamp = self.attributes.stamp_request();
         let created = self.context.remote.make(&for_client(user), &dir.id(), name, object, set).await;
         let created = created.map_err(|error| self.attributes.mark_if_stale(dir, error))?;
-        let file = self.admit_created(user, mutation, name, &created, stamp).await;
-        Ok((file, for_clients(dir, created.directory)))
+        Ok(self.admit_created(user, mutation, name, &created, stamp).await)
     }
 
     async fn admit_created(
@@ -286,23 +285,32 @@ impl CachedSource {
         name: &[u8],
         created: &CreateResult,
         stamp: RequestStamp,
-    ) -> Arc<CachedFile> {
+    ) -> (Arc<CachedFile>, DirectoryChange) {
         if created.created {
             self.context.clock.observe(created.object.attributes.changed, mutation.began, Witness::OwnMutation);
             self.context.journal.see_creation(&created.object.attributes);
         }
         let file = self.data.admit_object(user, &created.object, None, (stamp, Fill::Read)).await;
         record_name(&file, (mutation.file, name), stamp);
-        self.end_directory(mutation, &created.directory, &[(name, Some(file.key()))]);
-        file
+        let change = self.end_directory(mutation, &created.directory, &[(name, Some(file.key()))], Some(name));
+        (file, change)
     }
 
-    /// Ends a mutation of a directory. Its dentries stay cached, with `names` applied, if no other change intervened.
-    fn end_directory(&self, mutation: Mutation<'_>, dir_change: &DirectoryChange, names: &[(&[u8], Option<u128>)]) {
+    /// Ends a mutation of a directory, which may have `added` a name. Its dentries stay cached, with `names` applied, if no
+    /// other change intervened. Returns the change for clients.
+    fn end_directory(
+        &self,
+        mutation: Mutation<'_>,
+        dir_change: &DirectoryChange,
+        names: &[(&[u8], Option<u128>)],
+        added: Option<&[u8]>,
+    ) -> DirectoryChange {
         let is_exclusive = mutation.is_only_change(dir_change);
         let dir = mutation.file;
-        let (after, has_attributes) = {
+        self.runs.record(dir.key(), dir_change, added, is_exclusive);
+        let (shown_before, after) = {
             let mut state = dir.state();
+            let shown_before = self.attributes.client_change(&state, dir_change.before);
             if is_exclusive {
                 state.cold_mut().may_hide_change |= !dir_change.atomic;
                 for (name, key) in names {
@@ -311,12 +319,21 @@ impl CachedSource {
                 }
             }
             let cached = FileAttributes { change: dir_change.after, ..state.attributes.clone() };
-            (dir_change.attributes.clone().unwrap_or(cached), dir_change.attributes.is_some())
+            (shown_before, dir_change.attributes.clone().unwrap_or(cached))
         };
         // The dentries stay, but a new version ID is needed to invalidate the cached pages.
         mutation.end(Some(&after), is_exclusive.then(|| CarriedContent::NewVersion(self.attributes.next_nonce())));
-        if !has_attributes {
-            dir.state().invalidate(None);
+        let mut state = dir.state();
+        if dir_change.attributes.is_none() {
+            state.invalidate(None);
+        }
+        // Clients keep their names for as long as this node does. The change attribute tells them when it drops them.
+        let is_carried = is_exclusive && !state.carried_for().is_zero();
+        DirectoryChange {
+            atomic: dir_change.atomic || is_carried,
+            before: if is_carried { shown_before } else { dir_change.before },
+            after: self.attributes.client_change(&state, dir_change.after),
+            attributes: dir_change.attributes.clone(),
         }
     }
 
@@ -330,23 +347,28 @@ impl CachedSource {
     ) -> Result<DirectoryChange, SourceError> {
         let (dir_mutation, file_mutation) = (Mutation::begin(self, dir), Mutation::begin(self, file));
         // A stale error does not identify the object, so neither is marked as gone.
-        let linked = self.relink(user, file, Relink::Link { file: &file.id(), to: (&dir.id(), name) }).await?;
-        let dir_change = linked.directories.1;
-        self.end_directory(dir_mutation, &dir_change, &[(name, Some(file.key()))]);
+        let linked = self.relink(user, Some(file), Relink::Link { file: &file.id(), to: (&dir.id(), name) }).await?;
+        let change = self.end_directory(dir_mutation, &linked.directories.1, &[(name, Some(file.key()))], Some(name));
         file_mutation.end_relink(linked.file.as_ref());
-        Ok(for_clients(dir, dir_change))
+        Ok(change)
     }
 
     /// Sends a mutation of a file's names. It also fetches the file's attributes if its data may be inherited.
-    async fn relink(&self, user: &Credentials, file: &CachedFile, how: Relink<'_>) -> Result<Relinked, SourceError> {
-        let is_watched = {
+    async fn relink(
+        &self,
+        user: &Credentials,
+        file: Option<&CachedFile>,
+        how: Relink<'_>,
+    ) -> Result<Relinked, SourceError> {
+        let is_watched = |file: &&CachedFile| {
             let state = file.state();
             let is_last_link = state.attributes.links <= 1
                 && state.expected_change().is_some()
                 && matches!(how, Relink::Remove { .. });
             self.inheritances.is_enabled() && may_inherit(&state.attributes) && !is_last_link
         };
-        self.context.remote.relink(&for_client(user), how, is_watched.then_some(&file.id())).await
+        let watched = file.filter(is_watched).map(CachedFile::id);
+        self.context.remote.relink(&for_client(user), how, watched.as_ref()).await
     }
 
     /// Removes a name. With `silly_rename` the file is silly-renamed instead, and removed when the [`SillyRename`] is
@@ -358,43 +380,39 @@ impl CachedSource {
         name: &[u8],
         silly_rename: bool,
     ) -> Result<(DirectoryChange, Option<SillyRename>), SourceError> {
+        self.remove_named(user, &self.named(dir, name), silly_rename).await
+    }
+
+    /// As [`CachedSource::remove`], for a name that is resolved.
+    pub(crate) async fn remove_named(
+        self: &Arc<Self>,
+        user: &Credentials,
+        entry: &Named<'_>,
+        silly_rename: bool,
+    ) -> Result<(DirectoryChange, Option<SillyRename>), SourceError> {
         if silly_rename {
-            return self.silly_rename(user, dir, name).await;
+            return self.silly_rename(user, entry).await;
         }
-        let target = self.cached_object(dir, name);
-        let exists = self.has_current_dentries(dir);
-        self.before_unlink(target.as_deref());
+        let (dir, name, target) = (entry.dir, entry.name, entry.object.as_deref());
+        self.before_unlink(target);
         let mutation = Mutation::begin(self, dir);
-        let file_mutation = target.as_deref().map(|file| Mutation::begin(self, file));
-        let id = dir.id();
-        let removed = match &target {
-            Some(file) => self.relink(user, file, Relink::Remove { from: (&id, name), is_proven: exists }).await,
-            None => self.context.remote.remove(&for_client(user), &id, name).await.map(|it| Relinked::in_one(it, None)),
-        };
+        let file_mutation = target.map(|file| Mutation::begin(self, file));
+        let (id, object) = (dir.id(), target.map(CachedFile::id));
+        let removed =
+            self.relink(user, target, Relink::Remove { from: (&id, name), known: entry.known(&object) }).await;
         let removed = removed.map_err(|error| self.attributes.mark_if_stale(dir, error))?;
-        let dir_change = removed.directories.0;
-        self.end_directory(mutation, &dir_change, &[(name, None)]);
+        let change = self.end_directory(mutation, &removed.directories.0, &[(name, None)], None);
         if let Some(file_mutation) = file_mutation {
             // The object may have other links, so it is invalidated but not marked as gone.
             file_mutation.end_relink(removed.file.as_ref());
         }
-        Ok((for_clients(dir, dir_change), None))
+        Ok((change, None))
     }
 
     fn before_unlink(&self, file: Option<&CachedFile>) {
         if let Some(file) = file.filter(|file| file.kind() == FileKind::Regular) {
             self.context.remote.before_unlink(&file.id());
         }
-    }
-
-    /// Whether the directory was validated so recently that a dentry is as good as a lookup at the source.
-    fn has_current_dentries(&self, dir: &CachedFile) -> bool {
-        dir.state().asked.is_some_and(|validated| validated.elapsed() < OPEN_VALIDITY)
-    }
-
-    pub(crate) fn cached_object(&self, dir: &CachedFile, name: &[u8]) -> Option<Arc<CachedFile>> {
-        let key = dir.state().name(name)??;
-        self.attributes.table.get(key)
     }
 
     /// Renames an object. `silly_rename` is the file being replaced, if it needs a silly-rename link first.
@@ -405,9 +423,22 @@ impl CachedSource {
         (to, new): (&Arc<CachedFile>, &[u8]),
         silly_rename: Option<&Arc<CachedFile>>,
     ) -> Result<(DirectoryChange, DirectoryChange, Option<SillyRename>), SourceError> {
-        let replaced = silly_rename.cloned().or_else(|| self.cached_object(to, new));
+        let mut target = self.named(to, new);
+        target.object = silly_rename.cloned().or(target.object);
+        self.rename_named(user, &self.named(from, old), &target, silly_rename.is_some()).await
+    }
+
+    /// As [`CachedSource::rename`], for names that are resolved.
+    pub(crate) async fn rename_named(
+        self: &Arc<Self>,
+        user: &Credentials,
+        source: &Named<'_>,
+        target: &Named<'_>,
+        silly_rename: bool,
+    ) -> Result<(DirectoryChange, DirectoryChange, Option<SillyRename>), SourceError> {
+        let ((from, old), (to, new)) = ((source.dir, source.name), (target.dir, target.name));
         let mut silly = None;
-        if let Some(file) = silly_rename {
+        if let Some(file) = target.object.as_ref().filter(|_| silly_rename) {
             let name = self.silly_name();
             let mut link_dir = self.silly_rename_dir(user, to, Some(file)).await.unwrap_or_else(|| to.clone());
             let mut linked = self.link(user, file, &link_dir, &name).await;
@@ -419,42 +450,36 @@ impl CachedSource {
                 Ok(_) => silly = Some(self.silly_guard(&link_dir, name, user)),
                 // The link cannot be created, so clients that have the file open lose it.
                 Err(SourceError::UNSUPPORTED | SourceError::Errno(libc::EMLINK | libc::EPERM | libc::EACCES)) => {}
+                Err(SourceError::Stale | crate::NO_ENTRY) if target.is_verified() => return Err(SourceError::NOT_SAME),
                 Err(error) => return Err(error),
             }
         }
-        self.before_unlink(replaced.as_deref());
-        let moved = self.cached_object(from, old);
-        let is_proven = self.has_current_dentries(from) && !from.state().may_hide_change();
+        let (moved, replaced) = (source.object.as_deref(), target.object.as_deref());
+        self.before_unlink(replaced);
+        let ids = [moved, replaced].map(|file| file.map(CachedFile::id));
+        let known = [source.known(&ids[0]), target.known(&ids[1])];
+        // The dentries may have been replaced since the names were resolved.
+        let is_cached =
+            |it: &Named<'_>| it.dir.state().name(it.name).flatten() == it.object.as_ref().map(|it| it.key());
         // A ctime does not show that the name was given to another file in the same tick.
-        let may_be_outdated = self.context.is_nfs3 && !from.state().version.is_stable();
-        let same_directory = Arc::ptr_eq(from, to);
+        let may_be_outdated =
+            self.context.is_nfs3 && !from.state().version.is_stable() || !is_cached(source) || !is_cached(target);
         let from_mutation = Mutation::begin(self, from);
-        let to_mutation = (!same_directory).then(|| Mutation::begin(self, to));
+        let to_mutation = (!Arc::ptr_eq(from, to)).then(|| Mutation::begin(self, to));
         let [moved_mutation, replaced_mutation] =
-            [moved.as_deref(), replaced.as_deref()].map(|file| file.map(|file| Mutation::begin(self, file)));
-        let (ctx, old_entry, new_entry) = (for_client(user), (&from.id(), old), (&to.id(), new));
+            [moved, replaced].map(|file| file.map(|file| Mutation::begin(self, file)));
         // On failure, dropping `silly` removes the silly-rename link again.
-        let renamed = match &moved {
-            Some(file) => {
-                self.relink(
-                    user,
-                    file,
-                    Relink::Rename { from: old_entry, to: new_entry, proven: is_proven.then_some(&file.id()) },
-                )
-                .await?
-            }
-            None => Relinked::new(self.context.remote.rename(&ctx, old_entry, new_entry).await?, None),
-        };
+        let how = Relink::Rename { from: (&from.id(), old), to: (&to.id(), new), known };
+        let renamed = self.relink(user, moved, how).await?;
         let (from_change, to_change) = renamed.directories;
-        // The cached dentries say what was moved, and over what, only if neither directory had changed at the source.
-        let are_unchanged = !may_be_outdated
-            && from_change.atomic
-            && to_change.atomic
+        // Unverified names say what was moved, and over what, only if neither directory had changed at the source.
+        let are_unchanged = (source.is_verified() && target.is_verified()
+            || !may_be_outdated && from_change.atomic && to_change.atomic)
             && from_mutation.is_only_change(&from_change)
             && to_mutation.as_ref().is_none_or(|it| it.is_only_change(&to_change));
-        let key = moved.as_ref().map(|file| file.key()).filter(|_| are_unchanged);
+        let key = moved.map(CachedFile::key).filter(|_| are_unchanged);
         // RENAME does nothing if both names are links to one object.
-        let is_same_object = key.is_some() && key == replaced.as_ref().map(|file| file.key());
+        let is_same_object = key.is_some() && key == replaced.map(CachedFile::key);
         from.state().remove_spellings(old);
         if let Some(key) = key {
             from.state().set_name(old, is_same_object.then_some(key));
@@ -463,13 +488,12 @@ impl CachedSource {
         if key.is_some() {
             to.state().set_name(new, key);
         }
-        self.end_directory(from_mutation, &from_change, &[]);
-        if let Some(to_mutation) = to_mutation {
-            self.end_directory(to_mutation, &to_change, &[]);
-        }
+        let from_change = self.end_directory(from_mutation, &from_change, &[], to_mutation.is_none().then_some(new));
+        let to_change =
+            to_mutation.map_or_else(|| from_change.clone(), |it| self.end_directory(it, &to_change, &[], Some(new)));
         moved_mutation.into_iter().for_each(|mutation| mutation.end_relink(renamed.file.as_ref()));
         replaced_mutation.into_iter().for_each(|mutation| mutation.end(None, None));
-        Ok((for_clients(from, from_change), for_clients(to, to_change), silly))
+        Ok((from_change, to_change, silly))
     }
 
     /// Allocates space, or deallocates it if `punch` is set.
@@ -495,7 +519,7 @@ impl CachedSource {
         length: u64,
     ) -> Result<(), SourceError> {
         // The client has chosen the range by the cached version, which the source may no longer have.
-        if length > 0 && !self.is_version_at_source(user, from).await? {
+        if length > 0 && !self.attributes.is_version_at_source(user, from).await? {
             let mut done = 0;
             while done < length {
                 match self
@@ -618,12 +642,6 @@ impl CachedSource {
         wcc.iter().for_each(|wcc| mutation.keep_data(wcc));
         self.end_attributes(mutation, wcc, file.kind() != FileKind::Directory)
     }
-}
-
-/// A directory's change, with the change attribute that clients get from GETATTR.
-fn for_clients(dir: &CachedFile, change: DirectoryChange) -> DirectoryChange {
-    let state = dir.state();
-    if state.may_hide_change() { DirectoryChange { after: state.disguise(change.after), ..change } } else { change }
 }
 
 /// Builds a chunk of `length` bytes with `part` at offset `at`; `None` if the rest of the chunk is not cached. `new`

@@ -42,7 +42,7 @@ pub struct PinArguments {
     /// List the pins.
     #[arg(long, conflicts_with_all = ["paths", "files_from", "this_node"])]
     list: bool,
-    /// Concurrent calls to the source, of all nodes together [default: 16].
+    /// Concurrent calls to the source, of all nodes together [default: as many as fill the link].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     parallel: Option<u16>,
     /// Do not fetch missing data; it is pinned once it is cached.

@@ -32,7 +32,7 @@ pub struct Arguments {
     exclude: Exclude,
     #[command(flatten)]
     scope: Scope,
-    /// Concurrent calls to the source, of all nodes together [default: 16].
+    /// Concurrent calls to the source, of all nodes together [default: as many as fill the link].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     parallel: Option<u16>,
     /// Also pin the files, which exempts them from eviction from NVMe.

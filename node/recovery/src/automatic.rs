@@ -1,5 +1,5 @@
 //! Continues the cluster without an operator, once a census of its Auto Scaling group proves that the old Raft group can
-//! never commit again (decision 50).
+//! never commit again (`docs/internals/recovery.md`).
 
 use std::collections::BTreeMap;
 

@@ -6,7 +6,10 @@ use std::pin::pin;
 use bytes::Bytes;
 use forebay_vfs::{
     ObjectId, SourceError,
-    remote::{Answer, LookupOptions, LookupTarget, Query, RequestContext, relink::Entry},
+    remote::{
+        Answer, LookupOptions, LookupTarget, Query, RequestContext,
+        relink::{Entry, Known},
+    },
 };
 use futures_util::{TryFutureExt as _, future::BoxFuture};
 
@@ -69,7 +72,11 @@ pub(crate) async fn resolve_name(
     source: &impl Protocol,
     by: &RequestContext,
     (dir, name): Entry<'_>,
+    known: Known<'_>,
 ) -> Result<Option<ObjectId>, SourceError> {
+    if known != Known::Nothing {
+        return Ok(known.object().copied());
+    }
     let lookup = Query::Lookup(LookupTarget::Name(*dir, Bytes::copy_from_slice(name)), LookupOptions::default());
     let found = match source.send(by, &lookup, false).await {
         Ok(Answer::Lookup(result)) => result.object,

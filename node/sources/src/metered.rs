@@ -391,6 +391,10 @@ impl RemoteSource for MeteredSource {
         Ok(self.acl_model())
     }
 
+    fn verifies_names(&self, dir: &ObjectId) -> bool {
+        self.inner().is_ok_and(|inner| inner.verifies_names(dir))
+    }
+
     fn can_copy(&self, to: &ObjectId) -> bool {
         // A budget paces a copy only if that is made of READs and WRITEs.
         self.sustained_rate().is_none() && self.inner().is_ok_and(|inner| inner.can_copy(to))

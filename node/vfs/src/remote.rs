@@ -31,6 +31,9 @@ use super::{AccessMask, Credentials, FileAttributes, ObjectId, SourceError, acl:
 /// The bytes per second that a source is taken to deliver, as far as its replies do not show otherwise.
 pub const ASSUMED_RATE: f64 = 32e6;
 
+/// See [`SourceLoad::is_near`].
+const NEAR: Duration = Duration::from_millis(5);
+
 /// The machine name in a node's AUTH_SYS credentials, by which a source that is another Forebay recognises it.
 pub const MACHINE_NAME: &str = "forebay";
 
@@ -273,6 +276,11 @@ impl SourceLoad {
         let spare = (ASSUMED_RATE * round_trip.as_secs_f64()) as u64;
         Self { round_trip, is_congested, spare, is_metered: false }
     }
+
+    /// Whether a round trip is so short that the bytes of a request matter as much.
+    pub fn is_near(&self) -> bool {
+        !self.round_trip.is_zero() && self.round_trip < NEAR
+    }
 }
 
 /// A source on the network. See the module for the rules, and [`SourceCalls`] for a method for each request.
@@ -342,6 +350,11 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
 
     /// Whether [`Change::Copy`] is worth trying for this target. Sends no request.
     fn can_copy(&self, _to: &ObjectId) -> bool {
+        false
+    }
+
+    /// Whether a [`Change::Relink`] in this directory verifies its names in the same request. Sends no request.
+    fn verifies_names(&self, _dir: &ObjectId) -> bool {
         false
     }
 

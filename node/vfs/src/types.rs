@@ -308,6 +308,9 @@ impl SourceError {
     pub const UNSUPPORTED: Self = Self::Errno(libc::EOPNOTSUPP);
     /// The object is on another server: see [`Referral`](crate::referral::Referral).
     pub const MOVED: Self = Self::Errno(libc::EREMOTE);
+    /// The source has refuted what the caller [knew](crate::remote::relink::Known) of a name. It is `NFS4ERR_NOT_SAME`, as for
+    /// a cookie verifier.
+    pub const NOT_SAME: Self = Self::BadCookie;
 }
 
 impl From<rustix::io::Errno> for SourceError {

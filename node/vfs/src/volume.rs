@@ -99,6 +99,40 @@ pub struct Renamed {
 pub struct NameIn<'a> {
     pub directory: &'a Arc<dyn Object>,
     pub name: &'a Bytes,
+    /// From [`Volume::resolve_to_change`]. Without it the volume resolves the name itself.
+    pub resolved: Option<&'a Resolved>,
+}
+
+impl<'a> NameIn<'a> {
+    pub fn new(directory: &'a Arc<dyn Object>, name: &'a Bytes) -> Self {
+        Self { directory, name, resolved: None }
+    }
+}
+
+/// How a name is resolved for a mutation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Basis {
+    /// From any cached knowledge that the source can verify. The mutation may then fail with [`SourceError::NOT_SAME`].
+    Expectation,
+    Lookup,
+}
+
+/// What a name is taken to lead to.
+#[derive(Clone, Debug, Default)]
+pub struct Resolved {
+    pub object: Option<Arc<dyn Object>>,
+    pub evidence: Evidence,
+}
+
+/// How far a [`Resolved`] can be relied on.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Evidence {
+    #[default]
+    None,
+    /// The source has shown it within the last second.
+    Recent,
+    /// As `Recent`, for the directory with this change attribute. The mutation will verify it.
+    Verified { change: u64 },
 }
 
 /// A position in a file.
@@ -359,6 +393,21 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
         dir: &Arc<dyn Object>,
         name: &[u8],
     ) -> Result<DirectoryChange>;
+
+    /// Resolves a name that is about to be removed, moved or replaced. A failed lookup is left to the mutation.
+    async fn resolve_to_change(
+        &self,
+        user: &Credentials,
+        dir: &Arc<dyn Object>,
+        name: &[u8],
+        _basis: Basis,
+    ) -> Result<Resolved> {
+        let found = match self.lookup_now(user, &**dir, name) {
+            Some(found) => found,
+            None => self.lookup(user, dir, name).await,
+        };
+        Ok(Resolved { object: found.ok(), evidence: Evidence::Recent })
+    }
 
     async fn remove(
         &self,

@@ -205,7 +205,7 @@ pub mod exchange_id {
     pub const PNFS_MASK: u32 = 0x7_0000;
     pub const UPD_CONFIRMED_REC_A: u32 = 0x4000_0000;
     pub const CONFIRMED_R: u32 = 0x8000_0000;
-    /// All flags that a client may send. RFC 7862's SUPP_FENCE_OPS (4) is excluded: see decision 6 in `docs/decisions`.
+    /// All flags that a client may send. RFC 7862's SUPP_FENCE_OPS (4) is excluded: see `docs/internals/server.md`.
     pub const ARGUMENT_MASK: u32 = 0x4007_0103;
 }
 

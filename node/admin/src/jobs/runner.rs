@@ -91,7 +91,7 @@ pub(crate) async fn run(queries: Arc<Queries>) {
         statuses.sort_by_key(|(_, status)| status.updated);
         let (settled, now) = ((placed.1.elapsed() >= SETTLING).then_some(current), unix_seconds());
         // Decoding all pins each second is worthwhile only if any keeps names.
-        let keeps_names = admin.network.sources().iter().any(|source| source.cached.upkeep().is_some());
+        let keeps_names = admin.network.sources().iter().any(|source| source.cached.keeps_names());
         for (name, status) in &statuses {
             let is_due = is_due(status, settled, now);
             if running.len() < RUNNING_MAX

@@ -115,7 +115,7 @@ impl Horizons {
 
     /// The earliest request time of permissions that have not expired.
     #[inline]
-    pub(super) fn permissions(&self) -> CoarseTime {
+    pub(crate) fn permissions(&self) -> CoarseTime {
         self.permissions.get()
     }
 

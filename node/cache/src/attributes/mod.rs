@@ -250,9 +250,24 @@ impl AttributeCache {
         attributes: &FileAttributes,
         reply_stamp: RequestStamp,
     ) -> bool {
-        if version_of(attributes) != version_of(&state.attributes) {
+        let differs =
+            |old: &FileAttributes| version_of(attributes) != version_of(old) || attributes.changed != old.changed;
+        let is_new = self.context.serves_stale() && differs(&state.attributes);
+        let is_current = self.update(file, state, attributes, reply_stamp);
+        // The update may have revealed that the source's clock lags.
+        if is_new {
             self.see_version(attributes);
         }
+        is_current
+    }
+
+    fn update(
+        &self,
+        file: &CachedFile,
+        state: &mut file::FileState,
+        attributes: &FileAttributes,
+        reply_stamp: RequestStamp,
+    ) -> bool {
         if state.is_removed_in(attributes) {
             self.mark_gone(state);
             return false;
@@ -274,10 +289,6 @@ impl AttributeCache {
             if state.version.is_stable() && !is_stable(attributes, self.context.clock.at(reply_stamp.at)) {
                 state.version.become_tentative(self.next_nonce());
             }
-        }
-        if changed_since.is_some() {
-            // The change may have revealed that the source's clock lags.
-            self.see_version(attributes);
         }
         if observation == Observation::Conflict {
             state.invalidate(Some(self.next_mutation_seq()));

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Instant};
 use forebay_telemetry::trace;
 use forebay_vfs::{
     Credentials, FileAttributes, SourceError,
-    remote::{AttributeSource, LookupOptions, LookupResult, LookupTarget, ObjectInfo},
+    remote::{AttributeSource, LookupOptions, LookupResult, LookupTarget, ObjectInfo, SourceCalls as _},
     volume::caching::Client,
 };
 
@@ -13,10 +13,11 @@ use super::AttributeCache;
 use crate::{
     context::Miss,
     file::{CachedFile, FileState, Freshness, Validated},
+    for_client,
     freshness::{Operation, Verdict},
     journal::Subject,
     lookup_marks::READER_MARK,
-    policy::OPEN_VALIDITY,
+    policy::{OPEN_VALIDITY, version_of},
     single_flight::{self, Flight},
 };
 
@@ -36,6 +37,25 @@ impl AttributeCache {
         let object = object_of(file, reply).map_err(|error| self.mark_if_stale(file, error))?;
         self.observe_or_confirm(file, &mut file.state(), (&object.attributes, stamp), &object.attributes_from);
         Ok(object.attributes)
+    }
+
+    /// Whether the source still has the cached version. The cache does not adopt another one, because clients are
+    /// reading this one.
+    pub(crate) async fn is_version_at_source(
+        &self,
+        user: &Credentials,
+        file: &CachedFile,
+    ) -> Result<bool, SourceError> {
+        let (ctx, target) = (for_client(user), LookupTarget::Object(file.id()));
+        let reply = self.context.ownership.source().lookup_attributes(&ctx, &target, LookupOptions::default()).await;
+        let at_source = match reply.and_then(|reply| reply.object) {
+            Err(SourceError::Stale) => return Ok(false),
+            reply => reply?.attributes,
+        };
+        let state = file.state();
+        // An invalid entry will be revalidated before the next read, and so adopts the source's version anyway.
+        let is_served = self.verdict(file, &state, Operation::Read, Instant::now()).is_hit();
+        Ok(!is_served || version_of(&at_source) == version_of(&state.attributes))
     }
 
     /// The cached attributes, if they are valid.
@@ -267,7 +287,9 @@ impl AttributeCache {
 
     pub(super) fn mark_gone(&self, state: &mut FileState) {
         state.gone = !state.is_retained();
-        self.context.journal.see(Subject::File(state.attributes.fileid), Some(&state.attributes));
+        if self.context.serves_stale() {
+            self.context.journal.see(Subject::File(state.attributes.fileid), Some(&state.attributes));
+        }
         // Voids the validation of the pages that list the object.
         self.next_mutation_seq();
     }

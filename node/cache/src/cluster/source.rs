@@ -473,6 +473,10 @@ impl RemoteSource for ClusterSource {
         self.direct.determine_acl_model().await
     }
 
+    fn verifies_names(&self, dir: &ObjectId) -> bool {
+        self.direct.verifies_names(dir)
+    }
+
     fn can_copy(&self, to: &ObjectId) -> bool {
         self.direct.can_copy(to)
     }

@@ -367,6 +367,9 @@ impl DataCache {
                 return self.read_uncached(user, file, index, range).await;
             }
         }
+        if is_isolated && self.goes_ahead_of_its_blocks(&target, &range) {
+            return Box::pin(self.read_ahead_of_blocks((user, file), target, range)).await;
+        }
         let began = Instant::now();
         let fetched = self.fetch_range(user, file, target, &range).await;
         self.context.waits.record(WaitCause::Data, began);
@@ -374,6 +377,24 @@ impl DataCache {
             Some(part) => Ok(part),
             None => self.read_uncached(user, file, index, range).await,
         }
+    }
+
+    /// Starts the fetches of the blocks that a range of a chunk lacks.
+    fn begin_miss(
+        self: &Arc<Self>,
+        (user, file): (&Credentials, &Arc<CachedFile>),
+        target: ChunkTarget,
+        range: &Range<u64>,
+        reuse: Reuse,
+    ) -> Plan {
+        let plan = self.fetch(&for_client(user), file, (target, target.blocks_for(range)), reuse, ());
+        self.discard_unread(file, target.key.index, plan.begun);
+        // A fetch that has started as read-ahead is now for a client.
+        self.take_unread(file, (target.key.index, target.length), Blocks::covering(range));
+        if reuse == Reuse::Blocks {
+            self.on_miss(user, file, &target, range.start, plan.begun);
+        }
+        plan
     }
 
     /// Waits for the blocks that a range of a chunk lacks. `None` if the client needs a READ of its own.
@@ -384,15 +405,8 @@ impl DataCache {
         target: ChunkTarget,
         range: &Range<u64>,
     ) -> Result<Option<Bytes>, SourceError> {
-        let wanted = target.blocks_for(range);
         for reuse in [Reuse::Blocks, Reuse::Nothing] {
-            let plan = self.fetch(&for_client(user), file, (target, wanted), reuse, ());
-            self.discard_unread(file, target.key.index, plan.begun);
-            // A fetch that has started as read-ahead is now for a client.
-            self.take_unread(file, (target.key.index, target.length), Blocks::covering(range));
-            if reuse == Reuse::Blocks {
-                self.on_miss(user, file, &target, range.start, plan.begun);
-            }
+            let plan = self.begin_miss((user, file), target, range, reuse);
             let assembled = tokio::time::timeout(READ_WAIT, plan.assemble(&self.cache, range)).await;
             match assembled.map_err(|_| SourceError::Unavailable)? {
                 Ok(Some(fetched)) => {

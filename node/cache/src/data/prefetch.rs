@@ -25,7 +25,7 @@ use crate::{
     policy::SMALL_FILE_MAX,
     prefetch::{
         footprint::Ranges,
-        ledger::{AROUND_MISS_MAX, Cost, Item, Mechanism, data_cost, waste_limit},
+        ledger::{AROUND_MISS_MAX, Cost, Item, Mechanism, block_waste_limit, data_cost, waste_limit},
         readahead::{Ahead, Basis, Extent, WINDOW_MIN},
     },
     speculative,
@@ -119,7 +119,8 @@ impl DataCache {
         }
         let held = parts::held(&self.cache, &target.key);
         let is_half_cached = !held.is_empty() && 2 * (held | missed).count() >= target.all().count();
-        let count = if is_half_cached { CHUNK / BLOCK } else { load.spare / BLOCK };
+        let count =
+            if is_half_cached { CHUNK / BLOCK } else { (load.spare / BLOCK).saturating_sub(missed.count().into()) };
         let around = self.lacking(target, target.all()).nearest(missed, count);
         self.speculate(user, file, (target, around), Speculation::guess(Mechanism::AroundMiss));
         if held.is_empty() {
@@ -269,7 +270,8 @@ impl DataCache {
             let cost = match is_earned {
                 true => Cost { calls: 0, bytes, waste_limit: None },
                 false => {
-                    Cost { calls: data_cost(bytes), bytes, waste_limit: Some(waste_limit(self.context.remote.load())) }
+                    let limit = block_waste_limit(mechanism, self.context.remote.load());
+                    Cost { calls: data_cost(bytes), bytes, waste_limit: Some(limit) }
                 }
             };
             if !self.context.ledger.issue(Item::Chunk(file.key().into(), index), mechanism, cost) {
@@ -297,7 +299,12 @@ impl DataCache {
         for it in taken {
             let item = Item::Chunk(file.key().into(), it.index);
             match it.mechanism {
-                Some(mechanism) => self.context.ledger.record_read(item, mechanism, it.blocks.bytes(length)),
+                Some(mechanism) => self.context.ledger.record_read(
+                    item,
+                    mechanism,
+                    it.blocks.bytes(length),
+                    self.context.remote.load(),
+                ),
                 None => self.report_first_read(file),
             }
         }

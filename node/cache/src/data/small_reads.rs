@@ -1,10 +1,10 @@
-//! Isolated small reads of a chunk on NVMe or at a peer. While RAM is full they move only their own bytes, unless the
-//! chunk is touched often.
+//! Isolated small reads. While RAM is full, those of a chunk on NVMe or at a peer move only their own bytes, unless the
+//! chunk is touched often. A miss near the source waits only for its own bytes, and its blocks follow.
 
 use std::{
     ops::Range,
     sync::{
-        OnceLock,
+        Arc, OnceLock,
         atomic::{AtomicU32, Ordering::Relaxed},
     },
     time::Instant,
@@ -15,7 +15,7 @@ use forebay_store::ChunkKey;
 use forebay_vfs::{Credentials, SourceError};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{ChunkTarget, DataCache, Origin};
+use super::{ChunkTarget, DataCache, Origin, flights::Reuse};
 use crate::{CHUNK, WaitCause, file::CachedFile, ownership::PartFetch};
 
 /// The longest read that counts as small.
@@ -60,6 +60,35 @@ impl DataCache {
     /// be cached in parts, where it would cost a whole chunk.
     pub(super) fn reads_exactly(&self, file: &CachedFile, target: &ChunkTarget, touches: u32) -> bool {
         touches < TOUCHES_TO_FETCH && !target.has_parts && !file.is_small()
+    }
+
+    /// Whether most of a miss's wait would be for bytes that its client has not asked for. A file's beginning is usually
+    /// read on.
+    pub(super) fn goes_ahead_of_its_blocks(&self, target: &ChunkTarget, range: &Range<u64>) -> bool {
+        let (load, blocks) = (self.context.remote.load(), target.blocks_for(range));
+        load.is_near()
+            && !load.is_congested
+            && !load.is_metered
+            && (target.key.index, range.start) != (0, 0)
+            && 2 * (range.end - range.start) < blocks.bytes(target.length)
+            && !self.fetching.blocks_of(target.scope()).intersects(blocks)
+    }
+
+    /// Reads a range by itself, and fetches its blocks behind it.
+    pub(super) async fn read_ahead_of_blocks(
+        self: &Arc<Self>,
+        (user, file): (&Credentials, &Arc<CachedFile>),
+        target: ChunkTarget,
+        range: Range<u64>,
+    ) -> Result<Bytes, SourceError> {
+        let from_owner = self.part_from_owner((user, file), (&target, &range)).await;
+        let own = async {
+            match from_owner {
+                Some(part) => part,
+                None => self.read_uncached(user, file, target.key.index.into(), range.clone()).await,
+            }
+        };
+        tokio::join!(biased; own, async { self.begin_miss((user, file), target, &range, Reuse::Blocks) }).0
     }
 
     pub(super) async fn part_from_store(&self, target: &ChunkTarget, range: &Range<u64>) -> Option<Bytes> {

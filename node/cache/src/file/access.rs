@@ -1,6 +1,7 @@
-//! What the source has let each user do with an object: ACCESS results, lookups, and reads of the ACL.
+//! What the source has let each user do with an object: ACCESS results and lookups.
 
 use std::{
+    num::NonZeroU64,
     sync::{
         Arc, LazyLock,
         atomic::{AtomicU32, Ordering},
@@ -8,7 +9,7 @@ use std::{
     time::Instant,
 };
 
-use forebay_vfs::{AccessMask, Credentials, acl::Acl};
+use forebay_vfs::{AccessMask, Credentials};
 use smallvec::SmallVec;
 
 use super::{
@@ -29,20 +30,12 @@ pub(super) struct AccessEntries {
     /// These take precedence over spilled entries.
     recent: SmallVec<[(u64, TimedMask); 2]>,
     spilled: Option<Box<Spilled<TimedMask>>>,
+    facts_id: Option<NonZeroU64>,
 }
 
-/// A permission that a successful call has proved. Those of all users but the last are stored like access masks.
-#[derive(Clone, Copy)]
-enum Proof {
-    Search = 1,
-    ReadAcl,
-}
-
-impl Proof {
-    /// The digest under which the user's proof is stored.
-    fn of(self, user: u64) -> u64 {
-        xxhash_rust::xxh3::xxh3_64_with_seed(&user.to_be_bytes(), self as u64)
-    }
+/// The digest under which a user's successful lookup is stored like an access mask, unless it is the last one.
+fn searcher(user: u64) -> u64 {
+    xxhash_rust::xxh3::xxh3_64_with_seed(&user.to_be_bytes(), 1)
 }
 
 /// A compact time: ticks since one day before the first stamp of this process.
@@ -108,7 +101,7 @@ impl FileState {
 
     /// As [`FileState::set_access`], but makes room by moving masks to `overflow`.
     pub(crate) fn add_access(&mut self, user: u64, mask: AccessMask, at: CoarseTime, overflow: &Arc<AccessOverflow>) {
-        let AccessEntries { recent, spilled } = &mut **self.access.get_or_insert_default();
+        let AccessEntries { recent, spilled, .. } = &mut **self.access.get_or_insert_default();
         if recent.len() == ACCESS_ENTRIES_MAX && recent.iter().all(|(cached_user, _)| *cached_user != user) {
             spilled.get_or_insert_with(|| Box::new(Spilled::new(overflow))).extend(recent.drain(..));
         }
@@ -120,39 +113,26 @@ impl FileState {
         if let Some(mask) = self.access(user, since) {
             return mask.execute;
         }
-        self.cold()
-            .and_then(|cold| cold.search_proven)
-            .is_some_and(|last| self.has_proof(Proof::Search, user, since, last))
+        let Some((last, at)) = self.cold().and_then(|cold| cold.search_proven) else { return false };
+        if user == last { at >= since } else { self.access(searcher(user), since).is_some() }
     }
 
     /// Records that a lookup has proved the user's search permission.
     pub(crate) fn prove_search(&mut self, user: u64, at: CoarseTime, overflow: &Arc<AccessOverflow>) {
         if let Some((other, at)) = self.cold_mut().search_proven.replace((user, at)).filter(|(other, _)| *other != user)
         {
-            self.add_access(Proof::Search.of(other), AccessMask::default(), at, overflow);
+            self.add_access(searcher(other), AccessMask::default(), at, overflow);
         }
     }
 
-    /// The ACL, if the user has read it at the source at or after `since`.
-    pub(crate) fn acl(&self, user: u64, since: CoarseTime) -> Option<&Acl> {
-        let (reader, at, acl) = self.cold()?.acl.as_deref()?;
-        self.has_proof(Proof::ReadAcl, user, since, (*reader, *at)).then_some(acl)
+    /// The ID under which the object's [facts](crate::facts) are cached, if any are.
+    pub(crate) fn facts_id(&self) -> Option<u64> {
+        Some(self.access.as_ref()?.facts_id?.get())
     }
 
-    /// Caches the ACL that a user has read. If it differs from the cached one, all other permissions are dropped.
-    pub(crate) fn set_acl(&mut self, user: u64, acl: Acl, at: CoarseTime, overflow: &Arc<AccessOverflow>) {
-        match self.cold_mut().acl.take().map(|cached| *cached) {
-            Some((.., cached)) if cached != acl => self.clear_access(),
-            Some((other, at, _)) if other != user => {
-                self.add_access(Proof::ReadAcl.of(other), AccessMask::default(), at, overflow);
-            }
-            _ => {}
-        }
-        self.cold_mut().acl = Some(Box::new((user, at, acl)));
-    }
-
-    fn has_proof(&self, proof: Proof, user: u64, since: CoarseTime, (last, last_at): (u64, CoarseTime)) -> bool {
-        if user == last { last_at >= since } else { self.access(proof.of(user), since).is_some() }
+    /// As [`FileState::facts_id`]. If there is none, `nonce` becomes it.
+    pub(crate) fn facts_id_or(&mut self, nonce: u64) -> u64 {
+        self.access.get_or_insert_default().facts_id.get_or_insert(NonZeroU64::MIN | nonce).get()
     }
 }
 

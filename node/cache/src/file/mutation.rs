@@ -5,7 +5,7 @@ use std::time::Instant;
 use forebay_vfs::FileAttributes;
 
 use super::{FileState, Provenance, ShortAge};
-use crate::{policy::Policy, version::Version};
+use crate::{dentries::DentryCache, policy::Policy, version::Version};
 
 /// The outcome of a mutation, for [`FileState::end_mutation`].
 #[derive(Clone, Copy, Debug)]
@@ -61,7 +61,7 @@ impl FileState {
             Some(CarriedContent::Same) => self.version_id(),
             Some(CarriedContent::NewVersion(version_id)) => version_id,
             None => {
-                self.clear_dentries();
+                self.end_dentries(if carried.is_some() { DentryCache::retire } else { DentryCache::clear });
                 self.clear_access();
                 nonce
             }

@@ -29,6 +29,11 @@ impl FileState {
         self.cold.as_ref()?.dentries.as_ref()?.get(name)
     }
 
+    /// As [`FileState::name`], also for a dentry that was carried across mutations for too long to be served.
+    pub(crate) fn expected_name(&self, name: &[u8]) -> Option<Option<u128>> {
+        self.name(name).or_else(|| self.cold.as_ref()?.dentries.as_ref()?.get_retired(name).map(Some))
+    }
+
     pub(crate) fn set_name(&mut self, name: &[u8], target: Option<u128>) {
         if let Some(dentries) = self.dentries() {
             dentries.set(name, target);

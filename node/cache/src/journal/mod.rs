@@ -30,8 +30,8 @@ use crate::wall_clock;
 
 /// A mutation consults a replica that is at most this old.
 const NOTICE: Duration = Duration::from_millis(250);
-/// How long a client's read waits for the metadata store.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// The timeout of a proposal or a catch-up, which a client's read may wait for.
+const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a replica counts as current for the call that has confirmed it.
 const CONFIRMED_FOR: Duration = Duration::from_secs(10);
 /// The most objects whose creation is remembered.
@@ -126,14 +126,14 @@ impl Journals {
     }
 
     async fn propose(&self, change: JournalChange) -> Option<Reply> {
-        tokio::time::timeout(PATIENCE, self.store.propose(Command::ChangeJournal(change))).await.ok()?.ok()
+        tokio::time::timeout(METADATA_TIMEOUT, self.store.propose(Command::ChangeJournal(change))).await.ok()?.ok()
     }
 
     /// Brings the replica up to date with all that was committed before this call, and returns whether it has.
     async fn confirm(&self) -> bool {
         let catch_up = || async {
             let began = Instant::now();
-            let is_current = matches!(tokio::time::timeout(PATIENCE, self.store.catch_up()).await, Ok(Ok(())));
+            let is_current = matches!(tokio::time::timeout(METADATA_TIMEOUT, self.store.catch_up()).await, Ok(Ok(())));
             *self.confirmed.lock() = is_current.then_some(began);
             is_current
         };
@@ -327,7 +327,11 @@ impl Journal {
 
     /// Voids all periods, and returns whether that is certain.
     pub(crate) async fn close(&self) -> bool {
-        let Some(all) = self.all.as_ref().filter(|_| self.is_open()) else { return true };
+        let Some(all) = self.all.as_ref().filter(|_| self.is_enabled()) else { return true };
+        // A period may just have begun at another node.
+        if all.confirm().await && !self.is_open() {
+            return true;
+        }
         all.propose(JournalChange::Close { source: self.source }).await.is_some() && all.confirm().await
     }
 }

@@ -22,7 +22,7 @@ use super::{
     SelectedTarget,
     progress::Progress,
     selection::Stripes,
-    walk::{RetryTimer, Step, Walk},
+    walk::{DEPTH_MAX, RetryTimer, Step, Walk},
     warm::SOURCE_TIMEOUT,
 };
 use crate::{
@@ -42,8 +42,6 @@ const CONCURRENT_SURVEYS: usize = 8;
 const DIRECTORIES_MAX: usize = 1_024;
 /// The objects whose parents are collected before they are stored.
 const PARENTS_MAX: usize = 1 << 18;
-/// The most directories above a tree. Any path that a Linux client can name has fewer.
-const ANCESTORS_MAX: usize = 2_048;
 
 /// What decides when the names of an export's pins are recorded again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -70,7 +68,8 @@ impl Upkeep {
 }
 
 impl CachedSource {
-    pub(super) fn keeps_names(&self) -> bool {
+    /// Whether warming and pinning record names for an outage.
+    pub fn keeps_names(&self) -> bool {
         self.context.serves_stale() && self.context.journal.is_enabled()
     }
 
@@ -99,7 +98,7 @@ impl SelectedTarget<'_> {
     /// The directories from the one above the target up to the root.
     pub(super) async fn ancestors(&self) -> Result<Vec<Arc<CachedFile>>, SourceError> {
         let (mut next, mut ancestors) = (self.above.clone(), Vec::new());
-        while let Some(dir) = next.filter(|_| ancestors.len() < ANCESTORS_MAX) {
+        while let Some(dir) = next.filter(|_| ancestors.len() < DEPTH_MAX as usize) {
             // The target's path has just been resolved.
             let found_in = dir.state().cold().and_then(|cold| Some(cold.found.as_ref()?.parent));
             next = match found_in.filter(|_| !dir.is_root()).and_then(|key| self.source.attributes.table.peek(key)) {
@@ -132,8 +131,7 @@ impl SelectedTarget<'_> {
 
     /// The directory whose listing a step completes, if the command applies to all of it.
     fn finished_by(&self, step: &Step) -> Option<u128> {
-        let Step::Page { dir, complete: true, .. } = step else { return None };
-        dir.filter(|_| self.pattern.is_none())
+        step.finished_directory().filter(|_| self.pattern.is_none())
     }
 
     /// Lets the store evict the record of a directory.

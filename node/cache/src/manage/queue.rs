@@ -24,6 +24,7 @@ const SIZE_CLASSES: [u64; 4] = [4 << 10, 16 << 10, 64 << 10, SMALL_FILE_MAX];
 pub(super) struct LargeFile {
     pub(super) entry: TreeEntry,
     pub(super) file: Arc<CachedFile>,
+    pub(super) stripes: Stripes,
     pub(super) version_id: u64,
     pub(super) size: u64,
     pub(super) attempt: u32,
@@ -39,6 +40,8 @@ pub(super) enum Job {
     Open(Box<TreeEntry>, u32),
     /// The chunk at this index. Dequeuing it queues the next one.
     Chunk(Arc<LargeFile>, u64),
+    /// A symbolic link to read.
+    Link(Box<TreeEntry>),
     /// Cached files to persist, and to pin if that is requested.
     Pin(Vec<TreeEntry>),
     /// Files of which this node owns no stripe.
@@ -73,10 +76,10 @@ impl Queue {
         self.ready.extend(left.map(Job::Batch));
     }
 
-    pub(super) fn next(&mut self, stripes: &Stripes) -> Option<Job> {
+    pub(super) fn next(&mut self) -> Option<Job> {
         let job = self.ready.pop_front()?;
         if let Job::Chunk(large, index) = &job
-            && let Some(next) = stripes.next_chunk((large.entry.key, large.size), index + 1)
+            && let Some(next) = large.stripes.next_chunk((large.entry.key, large.size), index + 1)
         {
             self.ready.push_front(Job::Chunk(large.clone(), next));
         }
@@ -113,7 +116,7 @@ mod tests {
             change: 1,
         };
         let id = ObjectId { fsid, handle: SourceHandle::new(b"f").unwrap() };
-        TreeEntry { id, key: 1, attributes, path: Bytes::new() }
+        TreeEntry { id, key: 1, attributes, path: Bytes::new(), target: 0 }
     }
 
     #[test]
@@ -127,7 +130,7 @@ mod tests {
         }
         queue.flush();
         let mut batches = 0;
-        while let Some(job) = queue.next(&Stripes(None)) {
+        while let Some(job) = queue.next() {
             match job {
                 Job::Batch(files) => {
                     let largest = files.iter().map(|entry| entry.attributes.size).max().unwrap();

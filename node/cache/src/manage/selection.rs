@@ -5,7 +5,6 @@ use std::{ffi::OsStr, os::unix::ffi::OsStrExt as _, sync::Arc};
 use forebay_meta::state::{FileKey, NodeId};
 use forebay_proto::cluster::{Ring, STRIPE_BYTES, Stripe};
 use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
-use tokio::sync::Semaphore;
 
 use crate::{CHUNK, ownership::CopyLayout};
 
@@ -22,23 +21,6 @@ pub struct Selection {
     pub with_copies: bool,
     /// The directories have just been listed again, so warming may use their cached pages.
     pub is_listed: bool,
-    /// The limits that this target shares with others that are warmed at the same time.
-    pub shared_limits: Option<WarmLimits>,
-}
-
-/// Limits on the warming in flight, for one target or several.
-#[derive(Clone, Debug)]
-pub struct WarmLimits {
-    pub(super) jobs: Arc<Semaphore>,
-    /// Chunks that are in flight or waiting to be cached.
-    pub(super) chunks: Arc<Semaphore>,
-}
-
-impl WarmLimits {
-    pub fn new(parallel: usize) -> Self {
-        let permits = || Arc::new(Semaphore::new(parallel.clamp(1, Semaphore::MAX_PERMITS)));
-        Self { jobs: permits(), chunks: permits() }
-    }
 }
 
 /// Globs for files and directories to skip.

@@ -22,7 +22,7 @@ const CONCURRENT_LISTINGS: usize = 8;
 /// The queue length at which the walk becomes depth-first. An element takes about 300 bytes.
 const QUEUED_DIRS_MAX: usize = 16_384;
 /// The maximum depth. Any path that a Linux client can name is shallower (PATH_MAX is 4,096 bytes).
-const DEPTH_MAX: u32 = 2048;
+pub(super) const DEPTH_MAX: u32 = 2048;
 /// Directories that show the same files once for each snapshot. A walk enters one only if it starts there.
 const SNAPSHOT_DIRECTORIES: [&[u8]; 5] = [b".snapshot", b".snapshots", b"~snapshot", b".zfs", b".snap"];
 /// The directory in an export's root that holds the backups. Clients do not see it.
@@ -38,6 +38,8 @@ pub(super) struct TreeEntry {
     pub attributes: FileAttributes,
     /// The path relative to the top of the walk.
     pub path: Bytes,
+    /// The index of the walk's target, among several that are warmed together.
+    pub target: usize,
 }
 
 /// One result of a walk.
@@ -55,6 +57,13 @@ pub(super) enum Step {
     },
     /// A directory could not be listed, or one of its entries has an error.
     Failed { path: Bytes, error: SourceError },
+}
+
+impl Step {
+    /// The key of the directory whose last page this is.
+    pub fn finished_directory(&self) -> Option<u128> {
+        if let Self::Page { dir, complete: true, .. } = self { *dir } else { None }
+    }
 }
 
 /// The retry timeout for an unavailable source.
@@ -138,7 +147,8 @@ impl<'a> Walk<'a> {
         } else {
             let attributes = target.top.state().attributes.clone();
             let path = target.name.clone();
-            let entry = TreeEntry { id: target.top.id(), key: target.top.key(), attributes, path: path.clone() };
+            let entry =
+                TreeEntry { id: target.top.id(), key: target.top.key(), attributes, path: path.clone(), target: 0 };
             ready.push_back(Step::Page {
                 dir: None,
                 path,
@@ -207,6 +217,7 @@ impl<'a> Walk<'a> {
                         key: file.key(),
                         attributes: entry.attributes(file),
                         path,
+                        target: 0,
                     });
                 }
             }

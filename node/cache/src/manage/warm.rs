@@ -3,42 +3,49 @@
 //!
 //! Small files are fetched in batches with their attributes. Large files are fetched chunk by chunk, so that one file
 //! gets as much parallelism as many. Requests have client priority, because an operator is waiting. Every directory is
-//! listed again, so that out-of-band changes are seen regardless of the policy.
+//! listed again, so that out-of-band changes are seen regardless of the policy. All targets of a command feed one queue,
+//! so the files of a list share batches like those of a tree.
 
 use std::{
+    collections::BTreeMap,
     slice,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use forebay_store::Fill;
 use forebay_vfs::{
-    FileKind, SourceError,
+    Credentials, FileKind, SourceError,
     remote::{LookupOptions, LookupResult, LookupTarget, ObjectInfo, SourceCalls as _},
 };
 use futures_util::{StreamExt, stream::FuturesUnordered};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 
 use super::{
     SelectedTarget, Target,
     progress::Progress,
     queue::{Job, LargeFile, Queue},
-    selection::{Selection, Stripes, WarmLimits},
+    selection::{Selection, Stripes},
     walk::{RetryTimer, Step, TreeEntry, Walk},
+    window::Window,
 };
 use crate::CHUNK;
 use crate::CachedFile;
-use crate::data::{Intent, WarmChunk};
+use crate::CachedSource;
+use crate::context::Fact;
+use crate::data::{Intent, WarmChunk, readahead_limit};
 use crate::file::RequestStamp;
 use crate::for_client;
 use crate::manage::is_deleted;
 use crate::manage::reason;
 use crate::policy::is_stable;
 
-/// The default number of requests in flight.
-pub const PARALLEL: usize = 16;
+/// The number of requests that all nodes have in flight at first, unless the operator gives one.
+const PARALLEL: usize = 16;
 /// The maximum number of requests in flight.
 pub const PARALLEL_MAX: usize = 256;
 /// The number of queued jobs at which the walk pauses.
@@ -56,18 +63,26 @@ const TENTATIVE_PIN: &str = "cannot pin a file that is still changing; pin it wh
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WarmOptions {
-    /// The number of requests in flight.
-    pub parallel: usize,
+    /// The number of requests in flight. Without one, a [`Window`] adapts it to the link.
+    pub parallel: Option<usize>,
     pub pin: bool,
 }
 
+/// A target, and where its files are counted.
+pub type Part<'a> = (&'a SelectedTarget<'a>, &'a Progress);
+
 /// The state that the jobs of one warm command share.
 struct Warmer<'a> {
-    target: &'a SelectedTarget<'a>,
-    progress: &'a Progress,
+    parts: &'a [Part<'a>],
+    source: &'a Arc<CachedSource>,
+    user: &'a Credentials,
     pin: bool,
     retry: Arc<RetryTimer>,
-    limits: WarmLimits,
+    window: Mutex<Window>,
+    /// The jobs other than chunks, whose number does not grow with the window.
+    jobs: Semaphore,
+    /// Chunks that are in flight or waiting to be cached.
+    chunks: Arc<Semaphore>,
     timed_out: AtomicBool,
 }
 
@@ -89,37 +104,83 @@ impl SelectedTarget<'_> {
 
     /// Fetches the selected files that are not cached.
     pub async fn warm(&self, options: &WarmOptions, progress: &Progress) {
-        let parallel = options.parallel.clamp(1, PARALLEL_MAX);
-        let warmer = Warmer {
-            target: self,
-            progress,
+        warm_all(&[(self, progress)], options).await;
+    }
+}
+
+/// As [`SelectedTarget::warm`], for the targets of one command.
+pub async fn warm_all(parts: &[Part<'_>], options: &WarmOptions) {
+    let mut by_export = BTreeMap::<u64, Vec<Part<'_>>>::new();
+    parts.iter().for_each(|part| by_export.entry(part.0.source.data.export).or_default().push(*part));
+    for parts in by_export.values() {
+        Warmer::new(parts, options).run_all().await;
+    }
+}
+
+impl<'a> Warmer<'a> {
+    /// The targets have one source and one user. There is at least one.
+    fn new(parts: &'a [Part<'a>], options: &WarmOptions) -> Self {
+        let (first, source) = (parts[0].0, &parts[0].0.source);
+        let nodes = if first.stripes.are_all() { 1 } else { source.context.ownership.owners().max(1) };
+        let min = options.parallel.unwrap_or(PARALLEL.div_ceil(nodes)).clamp(1, PARALLEL_MAX);
+        // That leaves half of the memory for fetches to clients.
+        let max = options.parallel.map_or(readahead_limit(source.cache().stats().ram.capacity).max(min), |_| min);
+        Self {
+            parts,
+            source,
+            user: &first.user,
             pin: options.pin,
             retry: Arc::new(RetryTimer::new(SOURCE_TIMEOUT)),
-            limits: self.selection.shared_limits.clone().unwrap_or_else(|| WarmLimits::new(parallel)),
+            window: Mutex::new(Window::new(min, max)),
+            jobs: Semaphore::new(min),
+            chunks: Arc::new(Semaphore::new(max)),
             timed_out: AtomicBool::new(false),
-        };
-        let mut walk = Walk::new(self, !self.selection.is_listed, warmer.retry.clone());
-        let (mut queue, mut work, mut walking) = (Queue::default(), FuturesUnordered::new(), true);
-        loop {
-            while work.len() < parallel
-                && let Some(job) = queue.next(&self.stripes)
+        }
+    }
+
+    fn target(&self, entry: &TreeEntry) -> &'a SelectedTarget<'a> {
+        self.parts[entry.target].0
+    }
+
+    fn progress(&self, entry: &TreeEntry) -> &'a Progress {
+        self.parts[entry.target].1
+    }
+
+    fn fail(&self, entry: &TreeEntry, reason: String) {
+        self.progress(entry).fail(self.target(entry).display_path(&entry.path), reason);
+    }
+
+    fn walk(&self, index: usize) -> Option<Walk<'a>> {
+        let (target, _) = self.parts.get(index)?;
+        Some(Walk::new(target, !target.selection.is_listed, self.retry.clone()))
+    }
+
+    async fn run_all(&self) {
+        let (mut queue, mut work) = (Queue::default(), FuturesUnordered::new());
+        let (mut index, mut walk) = (0, self.walk(0));
+        while !self.timed_out.load(Ordering::Relaxed) {
+            while work.len() < self.window.lock().size()
+                && let Some(job) = queue.next()
             {
-                work.push(warmer.run(job));
+                work.push(self.run(job));
             }
+            let may_walk = walk.is_some() && queue.ready.len() < QUEUED_JOBS_MAX;
             tokio::select! {
                 Some(follow_ups) = work.next(), if !work.is_empty() => {
                     follow_ups.into_iter().for_each(|job| queue.ready.push_front(job));
                 }
-                step = walk.next(), if walking && queue.ready.len() < QUEUED_JOBS_MAX => match step {
-                    Some(step) => warmer.enqueue(step, &mut queue),
+                step = async { walk.as_mut()?.next().await }, if may_walk => match step {
+                    Some(step) => self.enqueue(index, step, &mut queue),
                     None => {
-                        walking = false;
-                        queue.flush();
+                        (index, walk) = (index + 1, self.walk(index + 1));
+                        if walk.is_none() {
+                            queue.flush();
+                        }
                     }
                 },
                 else => {
                     if queue.deferred.is_empty() {
-                        break;
+                        return;
                     }
                     let deferred = std::mem::take(&mut queue.deferred);
                     tokio::time::sleep(STABLE_WAIT).await;
@@ -127,39 +188,43 @@ impl SelectedTarget<'_> {
                     queue.flush();
                 }
             }
-            if warmer.timed_out.load(Ordering::Relaxed) {
-                let seconds = SOURCE_TIMEOUT.as_secs();
+        }
+        let seconds = SOURCE_TIMEOUT.as_secs();
+        for (number, (target, progress)) in self.parts.iter().enumerate() {
+            let (totals, _) = progress.now();
+            if number >= index || totals.done_files < totals.files || totals.done_bytes < totals.bytes {
                 let message =
                     format!("the source has not responded for {seconds} s; the remaining files were not warmed");
-                progress.fail(self.label.clone(), message);
-                break;
+                progress.fail(target.label.clone(), message);
             }
         }
     }
-}
 
-impl Warmer<'_> {
     /// Queues the files of a step that are not cached, deferring recently modified ones. Cached files are counted as
     /// done, and queued for pinning if requested.
-    fn enqueue(&self, step: Step, queue: &mut Queue) {
-        let (mut present, mut foreign, stripes) = (Vec::new(), Vec::new(), &self.target.stripes);
-        for entry in self.target.files_of(step, self.progress, stripes) {
-            let (files, bytes) = self.target.share(&entry);
+    fn enqueue(&self, index: usize, step: Step, queue: &mut Queue) {
+        let (target, progress) = self.parts[index];
+        let (mut present, mut foreign, stripes) = (Vec::new(), Vec::new(), &target.stripes);
+        // Each node of a cluster would read every link.
+        if let (Step::Page { entries, .. }, true) = (&step, stripes.are_all() && target.pattern.is_none()) {
+            let links = entries.iter().filter(|entry| entry.attributes.kind == FileKind::Symlink);
+            queue.ready.extend(links.map(|entry| Job::Link(Box::new(entry.clone()))));
+        }
+        for entry in target.files_of(step, progress, stripes) {
+            let entry = TreeEntry { target: index, ..entry };
+            let (files, bytes) = target.share(&entry);
             let is_present = || match stripes.are_all() {
-                true => self.target.source.is_present(&entry),
-                false => self.target.source.bytes_cached(&entry, stripes) == bytes,
+                true => self.source.is_present(&entry),
+                false => self.source.bytes_cached(&entry, stripes) == bytes,
             };
             if (files, bytes) == (0, 0) {
-                foreign.extend(Some(entry).filter(|entry| !self.target.is_pinned_here(entry)));
+                foreign.extend(Some(entry).filter(|entry| !target.is_pinned_here(entry)));
             } else if !stripes.are_all() && bytes > super::selection::DIVISIBLE_MAX {
-                self.progress.fail(self.target.display_path(&entry.path), String::from("it is larger than 64 TiB"));
-            } else if self.target.top.kind() != FileKind::Directory {
-                // No fresh listing covered this file, so it is looked up regardless of the cache.
-                queue.ready.push_back(Job::Open(Box::new(entry), 1));
-            } else if is_present() && !self.target.source.is_tentative(&entry) {
+                self.fail(&entry, String::from("it is larger than 64 TiB"));
+            } else if is_present() && !self.source.is_tentative(&entry) {
                 self.count_done(&entry, true);
                 present.push(entry);
-            } else if !is_stable(&entry.attributes, self.target.source.context.clock.now())
+            } else if !is_stable(&entry.attributes, self.source.context.clock.now())
                 && queue.deferred.len() < DEFERRED_MAX
             {
                 queue.deferred.push(entry);
@@ -177,30 +242,35 @@ impl Warmer<'_> {
 
     /// Runs a job and returns its follow-up jobs.
     async fn run(&self, job: Job) -> Vec<Job> {
-        let _permit = self.limits.jobs.acquire().await;
+        let _permit = if matches!(job, Job::Chunk(..)) { None } else { self.jobs.acquire().await.ok() };
         match job {
-            Job::Batch(files) => self.fetch_batch(files).await,
-            Job::Open(entry, attempt) => self.start_large(*entry, attempt).await.into_iter().collect(),
-            Job::Chunk(large, index) => self.fetch_chunk(large, index).await.into_iter().collect(),
+            Job::Batch(files) => return self.fetch_batch(files).await,
+            Job::Open(entry, attempt) => return self.start_large(*entry, attempt).await.into_iter().collect(),
+            Job::Chunk(large, index) => return self.fetch_chunk(large, index).await.into_iter().collect(),
+            Job::Link(entry) => {
+                if let Some(link) = self.source.attributes.table.peek(entry.key) {
+                    // A client that needs the link gets the error.
+                    let _ = self.source.facts.fetch(&for_client(self.user), &link, &Fact::Link).await;
+                }
+            }
             Job::Pin(files) => {
                 for entry in &files {
                     self.confirm_pin(entry).await;
                 }
-                Vec::new()
             }
             Job::Unpin(files) => {
                 for entry in &files {
-                    let _ = self.target.source.data.cache.pin_file(entry.key, false).await;
+                    let _ = self.source.data.cache.pin_file(entry.key, false).await;
                 }
-                Vec::new()
             }
         }
+        Vec::new()
     }
 
     /// Counts a small file that was fetched, or any file that was already cached.
     fn count_done(&self, entry: &TreeEntry, present: bool) {
-        let (count, bytes) = self.target.share(entry);
-        self.progress.update(|totals| {
+        let (count, bytes) = self.target(entry).share(entry);
+        self.progress(entry).update(|totals| {
             totals.done_files += count;
             totals.done_bytes += bytes;
             let (files, sum) = match present {
@@ -214,11 +284,11 @@ impl Warmer<'_> {
 
     /// Counts a file that failed or was deleted.
     fn count_failed(&self, entry: &TreeEntry, error: SourceError) {
-        self.progress.update(|totals| totals.done_files += self.target.share(entry).0);
+        self.progress(entry).update(|totals| totals.done_files += self.target(entry).share(entry).0);
         if is_deleted(error) {
-            self.progress.update(|totals| totals.vanished += 1);
+            self.progress(entry).update(|totals| totals.vanished += 1);
         } else {
-            self.progress.fail(self.target.display_path(&entry.path), reason(error));
+            self.fail(entry, reason(error));
         }
     }
 
@@ -238,7 +308,7 @@ impl Warmer<'_> {
         F: Future<Output = Result<T, SourceError>>,
     {
         loop {
-            let stamp = self.target.source.attributes.stamp_request();
+            let stamp = self.source.attributes.stamp_request();
             let error = match send().await {
                 Ok(reply) => {
                     self.retry.reset();
@@ -257,8 +327,8 @@ impl Warmer<'_> {
     }
 
     async fn fetch_batch(&self, files: Vec<TreeEntry>) -> Vec<Job> {
-        let source = &self.target.source;
-        let ctx = for_client(&self.target.user);
+        let source = self.source;
+        let ctx = for_client(self.user);
         let targets: Vec<LookupTarget> = files.iter().map(|entry| LookupTarget::Object(entry.id)).collect();
         let largest = files.iter().map(|entry| entry.attributes.size).max().unwrap_or(0);
         // A file owner would take a batch with ACCESS for a prefetch, and drop it under load.
@@ -271,7 +341,7 @@ impl Warmer<'_> {
         let Some((replies, stamp)) = self.request(&files, lookup).await else { return Vec::new() };
         let mut open = Vec::new();
         for (entry, reply) in files.into_iter().zip(replies) {
-            self.progress.at(self.target.display_path(&entry.path));
+            self.progress(&entry).at(self.target(&entry).display_path(&entry.path));
             open.extend(self.cache_small(entry, reply, stamp).await);
         }
         open
@@ -309,12 +379,12 @@ impl Warmer<'_> {
 
     /// Whether the cached version is tentative only because the file owner has not revalidated it yet.
     fn can_become_stable(&self, entry: &TreeEntry, object: &ObjectInfo) -> bool {
-        self.target.source.is_tentative(entry) && is_stable(&object.attributes, self.target.source.context.clock.now())
+        self.source.is_tentative(entry) && is_stable(&object.attributes, self.source.context.clock.now())
     }
 
     /// Caches an object and its piggybacked data. Waits while the cache has no room.
     async fn cache_object(&self, object: &ObjectInfo, stamp: RequestStamp) -> Arc<CachedFile> {
-        let file = self.target.source.data.admit_object(&self.target.user, object, None, (stamp, Fill::Warm)).await;
+        let file = self.source.data.admit_object(self.user, object, None, (stamp, Fill::Warm)).await;
         // The first read of a warmed file counts as a cache hit.
         file.state().take_unread(0);
         file
@@ -322,7 +392,7 @@ impl Warmer<'_> {
 
     /// Looks up a file that is to be fetched chunk by chunk, and returns its next job.
     async fn start_large(&self, mut entry: TreeEntry, attempt: u32) -> Option<Job> {
-        let (attributes, user) = (&self.target.source.attributes, &self.target.user);
+        let (attributes, user) = (&self.source.attributes, self.user);
         self.pin(&entry).await;
         let options = LookupOptions { access: true, read: 0, open: false };
         let lookup = || attributes.lookup_attributes(user, LookupTarget::Object(entry.id), options);
@@ -331,12 +401,12 @@ impl Warmer<'_> {
             self.count_failed(&entry, SourceError::Stale);
             return None;
         }
-        if attempt == 1 && !is_stable(&object.attributes, self.target.source.context.clock.now()) {
+        if attempt == 1 && !is_stable(&object.attributes, self.source.context.clock.now()) {
             // Data of a tentative version would be dropped as soon as the version becomes stable.
             tokio::time::sleep(STABLE_WAIT).await;
             return Some(Job::Open(Box::new(entry), 2));
         }
-        self.progress.at(self.target.display_path(&entry.path));
+        self.progress(&entry).at(self.target(&entry).display_path(&entry.path));
         let file = self.cache_object(&object, stamp).await;
         entry.attributes.size = object.attributes.size;
         if self.can_become_stable(&entry, &object) {
@@ -347,15 +417,16 @@ impl Warmer<'_> {
             (state.version_id(), state.attributes.size)
         };
         entry.attributes.size = size;
-        let Some(first) = self.target.stripes.next_chunk((entry.key, size), 0) else {
+        let stripes = self.target(&entry).stripes.clone();
+        let Some(first) = stripes.next_chunk((entry.key, size), 0) else {
             self.count_done(&entry, true);
             self.confirm_pin(&entry).await;
             return None;
         };
-        let chunks_left = AtomicU64::new(self.target.share(&entry).1.div_ceil(CHUNK));
+        let chunks_left = AtomicU64::new(self.target(&entry).share(&entry).1.div_ceil(CHUNK));
         let (fetched, failed) = (AtomicU64::new(0), AtomicBool::new(false));
         Some(Job::Chunk(
-            Arc::new(LargeFile { entry, file, version_id, size, attempt, chunks_left, fetched, failed }),
+            Arc::new(LargeFile { entry, file, stripes, version_id, size, attempt, chunks_left, fetched, failed }),
             first,
         ))
     }
@@ -363,12 +434,16 @@ impl Warmer<'_> {
     async fn fetch_chunk(&self, large: Arc<LargeFile>, index: u64) -> Option<Job> {
         while !large.failed.load(Ordering::Relaxed) {
             // The semaphore is never closed.
-            let permit = self.limits.chunks.clone().acquire_owned().await.ok()?;
-            let (source, user) = (&self.target.source, &self.target.user);
+            let permit = self.chunks.clone().acquire_owned().await.ok()?;
+            let (source, user, began) = (self.source, self.user, Instant::now());
             let intent = if self.pin { Intent::Pin } else { Intent::Warm };
             match source.data.warm_chunk(user, &large.file, (index, intent), permit).await {
                 Ok(chunk) => {
                     self.retry.reset();
+                    if chunk == WarmChunk::Fetched(CHUNK) {
+                        let round_trip = source.context.remote.load().round_trip;
+                        self.window.lock().on_chunk(began.elapsed(), round_trip);
+                    }
                     self.count_chunk(&large, chunk);
                     break;
                 }
@@ -388,7 +463,7 @@ impl Warmer<'_> {
     }
 
     fn count_chunk(&self, large: &LargeFile, chunk: WarmChunk) {
-        self.progress.update(|totals| match chunk {
+        self.progress(&large.entry).update(|totals| match chunk {
             WarmChunk::Present(bytes) => {
                 totals.done_bytes += bytes;
                 totals.present_bytes += bytes;
@@ -408,14 +483,15 @@ impl Warmer<'_> {
             return Some(Job::Open(Box::new(large.entry.clone()), large.attempt + 1));
         }
         if !same {
-            self.progress.update(|totals| totals.done_files += self.target.share(&large.entry).0);
+            self.progress(&large.entry)
+                .update(|totals| totals.done_files += self.target(&large.entry).share(&large.entry).0);
             let message = format!("the file changed during each of {ATTEMPTS_MAX} attempts to fetch it");
-            self.progress.fail(self.target.display_path(&large.entry.path), message);
+            self.fail(&large.entry, message);
             return None;
         }
         let fetched = large.fetched.load(Ordering::Relaxed) > 0;
-        let (count, _) = self.target.share(&large.entry);
-        self.progress.update(|totals| {
+        let (count, _) = self.target(&large.entry).share(&large.entry);
+        self.progress(&large.entry).update(|totals| {
             totals.done_files += count;
             *(if fetched { &mut totals.fetched_files } else { &mut totals.present_files }) += count;
         });
@@ -426,7 +502,7 @@ impl Warmer<'_> {
     /// Pins a file before its data is fetched. [`Warmer::confirm_pin`] checks the result afterwards.
     async fn pin(&self, entry: &TreeEntry) {
         if self.pin {
-            let _ = self.target.pin_stripes(entry).await;
+            let _ = self.target(entry).pin_stripes(entry).await;
         }
     }
 
@@ -434,21 +510,21 @@ impl Warmer<'_> {
     /// Without a pin, ensures that this node's own stripes are on NVMe, which may have declined them from clients.
     async fn confirm_pin(&self, entry: &TreeEntry) {
         if !self.pin {
-            let (source, stripes) = (&self.target.source, &self.target.stripes);
+            let (source, stripes) = (self.source, &self.target(entry).stripes);
             if !stripes.are_all() || source.context.ownership.owners() == 1 {
                 source.persist_stripes(entry, stripes).await;
             }
             return;
         }
-        let pinned = match self.target.source.is_tentative(entry) {
+        let pinned = match self.source.is_tentative(entry) {
             true => Err(String::from(TENTATIVE_PIN)),
-            false => self.target.pin_stripes(entry).await.map_err(|it| it.to_string()),
+            false => self.target(entry).pin_stripes(entry).await.map_err(|it| it.to_string()),
         };
         match pinned {
-            Ok(()) => self.progress.update(|totals| totals.pinned_files += self.target.share(entry).0),
+            Ok(()) => self.progress(entry).update(|totals| totals.pinned_files += self.target(entry).share(entry).0),
             Err(error) => {
-                let _ = self.target.source.data.cache.pin_file(entry.key, false).await;
-                self.progress.fail(self.target.display_path(&entry.path), error);
+                let _ = self.source.data.cache.pin_file(entry.key, false).await;
+                self.fail(entry, error);
             }
         }
     }

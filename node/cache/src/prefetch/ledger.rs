@@ -31,6 +31,9 @@ const REWARD: u32 = 4;
 const ALLOWANCE_MAX: u64 = 64 << 20;
 /// That for the data around misses, which clients read only later and in small part.
 pub(crate) const AROUND_MISS_MAX: u64 = 4 * ALLOWANCE_MAX;
+/// Near the source that is the most, however fast the link is, and a block that is read repays this multiple.
+const NEAR_AROUND_MISS_MAX: u64 = 16 << 20;
+const NEAR_REWARD: u32 = 3;
 /// It is also no more than the source has to spare in this many round trips, down to the minimum.
 const WASTE_ROUND_TRIPS: u64 = 48;
 /// Below this the allowances shrink with the square of the capacity, down to the minimum. Waste evicts a larger share of a
@@ -58,6 +61,12 @@ pub(crate) fn data_cost(bytes: u64) -> u32 {
 /// The data that each mechanism may have outstanding or wasted, given the state of the source.
 pub(crate) fn waste_limit(load: SourceLoad) -> u64 {
     if load.is_metered || load.is_congested { 0 } else { (WASTE_ROUND_TRIPS * load.spare).max(ALLOWANCE_MIN) }
+}
+
+/// As [`waste_limit`], for the blocks of large files.
+pub(crate) fn block_waste_limit(mechanism: Mechanism, load: SourceLoad) -> u64 {
+    let is_capped = mechanism == Mechanism::AroundMiss && load.is_near();
+    waste_limit(load).min(if is_capped { NEAR_AROUND_MISS_MAX } else { u64::MAX })
 }
 
 /// What a prefetch costs.
@@ -123,6 +132,8 @@ pub(crate) enum Item {
     Head(Key),
     /// A chunk or part of a large file, by its index.
     Chunk(Key, u32),
+    /// A fact, by a hash of its kind.
+    Fact(Key, u32),
 }
 
 impl Item {
@@ -153,10 +164,10 @@ struct Accounts {
 }
 
 impl Accounts {
-    fn repay(&mut self, mechanism: Mechanism, bytes: u64) {
+    fn repay(&mut self, mechanism: Mechanism, bytes: u64, reward: u32) {
         // A block around a miss saves a whole round trip, and no more than that carries was guessed.
         let earned =
-            if mechanism == Mechanism::AroundMiss { u64::from(REWARD) * bytes } else { bytes + bytes / USE_SHARE };
+            if mechanism == Mechanism::AroundMiss { u64::from(reward) * bytes } else { bytes + bytes / USE_SHARE };
         self.allowances[mechanism as usize].earn(earned);
     }
 }
@@ -230,13 +241,17 @@ impl Ledger {
         true
     }
 
+    pub(crate) fn is_outstanding(&self, item: Item) -> bool {
+        self.accounts.lock().outstanding.contains_key(&item)
+    }
+
     /// Records a client's use. Returns the mechanism of the last item that was outstanding, if any was.
     pub(crate) fn record_use(&self, items: impl IntoIterator<Item = Item>) -> Option<Mechanism> {
         let mut accounts = self.accounts.lock();
         let mut last = None;
         for item in items {
             if let Some(Outstanding { mechanism, cost, .. }) = self.take_used(&mut accounts, item) {
-                accounts.repay(mechanism, cost.bytes);
+                accounts.repay(mechanism, cost.bytes, REWARD);
                 last = Some(mechanism);
             }
         }
@@ -244,10 +259,10 @@ impl Ledger {
     }
 
     /// Records the first read of `bytes` of a chunk or part, which repays only those.
-    pub(crate) fn record_read(&self, item: Item, mechanism: Mechanism, bytes: u64) {
+    pub(crate) fn record_read(&self, item: Item, mechanism: Mechanism, bytes: u64, load: SourceLoad) {
         let mut accounts = self.accounts.lock();
         self.take_used(&mut accounts, item);
-        accounts.repay(mechanism, bytes);
+        accounts.repay(mechanism, bytes, if load.is_near() { NEAR_REWARD } else { REWARD });
     }
 
     fn take_used(&self, accounts: &mut Accounts, item: Item) -> Option<Outstanding> {

@@ -11,6 +11,7 @@
 //!   validation.
 
 mod demand;
+mod facts;
 mod fetch;
 mod probes;
 mod series;
@@ -30,7 +31,7 @@ use tokio::sync::Semaphore;
 use crate::{
     CachedOptions, Consistency,
     attributes::AttributeCache,
-    context::Context,
+    context::{Context, Fact},
     data::DataCache,
     directory::DirectoryCache,
     file::{CachedFile, Freshness, Needs, digest},
@@ -83,6 +84,8 @@ struct State {
     probes: Cache<Bytes, Probe>,
     users: Cache<u64, Credentials>,
     last_user: Option<Credentials>,
+    /// How often a user has missed a fact in a directory, and when the page of those misses was requested.
+    fact_misses: Cache<(Key, Fact, u64), (usize, Instant)>,
     refreshes: HashMap<u64, Vec<(Key, Needs)>>,
 }
 
@@ -130,6 +133,7 @@ impl Prefetcher {
             probes: Cache::new(PROBED_NAMES_MAX),
             users: Cache::new(USERS_MAX),
             last_user: None,
+            fact_misses: Cache::new(USERS_MAX),
             refreshes: HashMap::new(),
         }));
         let (fetching, calls) = (SingleFlight::default(), Arc::new(Semaphore::new(CALLS_MAX)));
@@ -175,11 +179,9 @@ impl Prefetcher {
 
     /// `needs`, without [`Needs::FRESH`] if the attribute timeout suffices for this object and client.
     fn effective(&self, file: &CachedFile, needs: Needs) -> Needs {
-        let has_timeout = match file.kind() {
-            FileKind::Directory => self.directories.need() == Freshness::Timeout,
-            // Under `read-mostly` a small file needs fresh attributes only while its data is missing.
-            _ => needs.has(Needs::DATA) && self.context.policy().consistency == Consistency::Scratch && file.is_small(),
-        };
+        // Only a reader under `read-mostly` has it. A small file then needs fresh attributes only while its data is missing.
+        let has_timeout = self.directories.need() == Freshness::Timeout
+            && (file.kind() == FileKind::Directory || needs.has(Needs::DATA) && file.is_small());
         if has_timeout { needs - Needs::FRESH } else { needs }
     }
 

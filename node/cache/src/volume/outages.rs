@@ -60,22 +60,6 @@ impl CachedVolume {
         }
     }
 
-    /// The object whose name a mutation is about to change, if the journal may have to mark it.
-    pub(super) async fn object_at(
-        &self,
-        user: &Credentials,
-        dir: &Arc<CachedFile>,
-        name: &[u8],
-    ) -> Result<Option<Arc<CachedFile>>> {
-        if !self.0.context.journal.may_vouch(self.0.is_overlapping()) {
-            return Ok(None);
-        }
-        match Box::pin(self.0.lookup(user, dir, name)).await {
-            Err(SourceError::Unavailable) => Err(SourceError::Unavailable),
-            found => Ok(found.ok()),
-        }
-    }
-
     /// Marks the objects of a mutation that has ended with `error`, unless that shows that it had no effect.
     pub(super) async fn record_mutation<const N: usize>(
         &self,
@@ -83,7 +67,8 @@ impl CachedVolume {
         objects: [Option<&CachedFile>; N],
     ) {
         let (journal, is_shared) = (&self.0.context.journal, self.0.is_overlapping());
-        let is_refused = matches!(error, Some(SourceError::Errno(errno)) if ![libc::EIO, libc::ENOSPC, libc::EDQUOT].contains(errno));
+        let is_refused = error == Some(&SourceError::NOT_SAME)
+            || matches!(error, Some(SourceError::Errno(errno)) if ![libc::EIO, libc::ENOSPC, libc::EDQUOT].contains(errno));
         // A period may just have begun at another node.
         if !is_refused && (self.0.context.serves_stale() && journal.is_enabled() || journal.may_vouch(is_shared)) {
             let identify = |file: &CachedFile| {

@@ -14,7 +14,7 @@ use forebay_vfs::{Credentials, ObjectId, SourceError, SourceHandle};
 use tokio::time::sleep;
 
 use super::{
-    Caller, ExportObject, Namespace,
+    ExportObject, Namespace,
     handle_candidates::{BATCH, DELAYS, Row},
 };
 
@@ -25,26 +25,12 @@ const SWEEP_IDLE: Duration = Duration::from_secs(60);
 /// How long candidates wait after their source did not answer.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// The row of the object that a name resolves to, taken before the name is removed or replaced.
-#[derive(Debug)]
-pub(crate) struct Unlinking(Option<Row>);
-
-impl Unlinking {
-    /// Looks the name up only where the directory's own handle is in the table.
-    pub(crate) async fn begin(namespace: &Namespace, caller: &Caller, directory: &ExportObject, name: &[u8]) -> Self {
-        if !namespace.is_tabled(directory.fsid, &directory.file.handle()) {
-            return Self(None);
-        }
-        namespace.table.candidates.witnesses.lock().insert(directory.fsid, directory.file.handle());
-        let object = directory.lookup(caller, name).await.ok();
-        Self(object.map(|object| (directory.fsid, namespace.table.key(directory.fsid, &object.handle()))))
-    }
-
-    /// The name is gone.
-    pub(crate) fn done(self, namespace: &Namespace) {
-        if let Some((fsid, key)) = self.0 {
-            namespace.table.candidates.add(fsid, key);
-        }
+/// Makes a candidate of an object that has lost a name, if the directory's own handle is in the table.
+pub(crate) fn on_unlinked(namespace: &Namespace, directory: &ExportObject, object: Option<&ExportObject>) {
+    let (table, fsid) = (&namespace.table, directory.fsid);
+    if let Some(object) = object.filter(|_| namespace.is_tabled(fsid, &directory.file.handle())) {
+        table.candidates.witnesses.lock().insert(fsid, directory.file.handle());
+        table.candidates.add(fsid, table.key(fsid, &object.file.handle()));
     }
 }
 

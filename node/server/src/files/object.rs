@@ -4,6 +4,8 @@
 //! not check opens, locks or share reservations. Methods ending in `_now` answer from memory and return `None` if they
 //! would have to wait.
 
+mod entry;
+
 use std::{ops::ControlFlow, sync::Arc, time::Instant};
 
 use bytes::Bytes;
@@ -16,7 +18,7 @@ use forebay_vfs::{
     SetAttributes, SourceError, SpaceAttributes, UNKNOWN_ID, XattrSet,
     remote::{DirectoryChange, OpenPin},
     volume::{
-        AccessAndAttributes, EntrySink, FileAt, ListLimits, MaxAge, NameIn, Object, PinnedFile, Volume, WriteDone,
+        AccessAndAttributes, EntrySink, FileAt, ListLimits, MaxAge, Object, Volume, WriteDone,
         caching::{CachingVolume, Stateless},
     },
 };
@@ -390,51 +392,6 @@ impl ExportObject {
     pub async fn link(&self, caller: &Caller, target: &Arc<dyn Object>, name: &[u8]) -> Result<ChangeInfo, Status> {
         self.check_name(name)?;
         Ok(change_info(&self.volume().link(&self.credentials(caller), target, &self.file, name).await?))
-    }
-
-    /// Removes a name. If `needs_pin` says so, the result has a pin that keeps the file usable for those who have it
-    /// open.
-    pub async fn remove(
-        &self,
-        caller: &Caller,
-        name: &Bytes,
-        needs_pin: impl Fn(StateKey) -> bool + Send + Sync,
-    ) -> Result<(ChangeInfo, FilePin), Status> {
-        if self.is_hidden(name) {
-            return Err(Status::NoEnt);
-        }
-        let (needs_pin, entry) =
-            (|file: &dyn Object| needs_pin(self.key_of(file)), NameIn { directory: &self.file, name });
-        let (change, pinned) = self.volume().remove(&self.credentials(caller), entry, &needs_pin).await?;
-        Ok((change_info(&change), self.to_pin(pinned)))
-    }
-
-    /// Renames an entry of this directory into `target`, and returns the change info of both directories. A replaced
-    /// file is pinned as in [`ExportObject::remove`].
-    pub async fn rename(
-        &self,
-        caller: &Caller,
-        old: &Bytes,
-        target: &Self,
-        new: &Bytes,
-        needs_pin: impl Fn(StateKey) -> bool + Send + Sync,
-    ) -> Result<(ChangeInfo, ChangeInfo, FilePin), Status> {
-        if self.is_hidden(old) {
-            return Err(Status::NoEnt);
-        }
-        target.check_name(new)?;
-        let needs_pin = |file: &dyn Object| needs_pin(target.key_of(file));
-        let (from, to) = (NameIn { directory: &self.file, name: old }, NameIn { directory: &target.file, name: new });
-        let renamed = self.volume().rename(&target.credentials(caller), from, to, &needs_pin).await?;
-        // This records the new name, which the client has no reason to look up.
-        if target.lookup_now(caller, new).is_none() && self.export.options.is_audited {
-            let _ = Box::pin(target.lookup(caller, new)).await;
-        }
-        Ok((change_info(&renamed.from), change_info(&renamed.to), target.to_pin(renamed.replaced)))
-    }
-
-    fn to_pin(&self, pinned: Option<PinnedFile>) -> FilePin {
-        pinned.map(|pinned| (self.key_of(&*pinned.file), pinned.keeper))
     }
 
     /// The status for a caller without write permission: ROFS if the volume is read-only, otherwise ACCESS.

@@ -323,10 +323,10 @@ async fn procedure(cx: &mut Context<'_>, call: &Call) -> (Reply, Status) {
         Call::Symlink(args) => with_status!(Symlink, Box::pin(mutations::symlink(cx, args)).await),
         Call::Mknod(args) => with_status!(Mknod, Box::pin(mutations::mknod(cx, args)).await),
         Call::Remove(args) => {
-            with_status!(Remove, Box::pin(mutations::remove(cx, args, mutations::Removal::Remove)).await)
+            with_status!(Remove, Box::pin(mutations::remove(cx, args, crate::ops::remove::Removal::File)).await)
         }
         Call::Rmdir(args) => {
-            with_status!(Rmdir, Box::pin(mutations::remove(cx, args, mutations::Removal::Rmdir)).await)
+            with_status!(Rmdir, Box::pin(mutations::remove(cx, args, crate::ops::remove::Removal::Directory)).await)
         }
         Call::Rename(args) => with_status!(Rename, Box::pin(mutations::rename(cx, args)).await),
         Call::Link(args) => with_status!(Link, Box::pin(mutations::link(cx, args)).await),

@@ -1,7 +1,5 @@
 //! Procedures that change files (RFC 1813 §3.3.2, §3.3.7 to §3.3.15, §3.3.21).
 
-use std::time::Instant;
-
 use forebay_proto::{
     nfs3::{
         CommitArgs, CommitOk, CreateArgs, CreateHow, Created, DeviceData, DeviceNumbers, DirOpArgs, FileHandle,
@@ -18,7 +16,6 @@ use forebay_proto::{
     },
     xdr::Opaque,
 };
-use forebay_vfs::FileKind;
 
 use super::{
     convert,
@@ -26,8 +23,8 @@ use super::{
     object::{Before, attributes_of, failed, handle, resolve_as, wcc},
 };
 use crate::{
-    files::{Node, names},
-    ops::{self, Context, admission},
+    files::Node,
+    ops::{self, Context, admission, remove::Removal},
 };
 
 /// Makes the handle's object the current one, and admits a mutation of its export.
@@ -52,18 +49,12 @@ fn begin_write(cx: &Context<'_>, handle: &FileHandle) {
     }
 }
 
-/// Ensures that attributes in the reply were requested after the mutation.
-fn require_fresh_attributes(cx: &mut Context<'_>) {
-    cx.began = Instant::now();
-}
-
 pub(crate) async fn set_attr(cx: &mut Context<'_>, args: &SetAttrArgs) -> Outcome<WccData, WccData> {
     if args.attributes.size.is_some() {
         begin_write(cx, &args.file);
     }
     let node = resolve_to_mutate(cx, &args.file).await.map_err(|status| failed(status, WccData::default()))?;
     let set = set(cx, &node, args).await;
-    require_fresh_attributes(cx);
     let file = wcc(cx, &node).await;
     set.map(|()| file).map_err(|status| failed(status, file))
 }
@@ -147,7 +138,6 @@ async fn creation_reply(
     directory: &Before,
     created: Result<ChangeInfo, Status>,
 ) -> Outcome<Created, WccData> {
-    require_fresh_attributes(cx);
     let change = directory.wcc(cx, created.ok()).await;
     created.map_err(|status| failed(status, change))?;
     let node = cx.current().map_err(|status| failed(status, change))?;
@@ -186,34 +176,12 @@ pub async fn mknod(cx: &mut Context<'_>, args: &MknodArgs) -> Outcome<Created, W
     make(cx, &args.place, kind, attrs).await
 }
 
-/// The two NFSv3 procedures that remove a name. NFSv4 has one operation for both.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Removal {
-    Remove,
-    Rmdir,
-}
-
 /// REMOVE and RMDIR.
 pub async fn remove(cx: &mut Context<'_>, args: &DirOpArgs, removal: Removal) -> Outcome<WccData, WccData> {
     let directory = resolve_directory(cx, &args.directory).await?;
-    let removed = match check_kind(cx, directory.node(), &args.name, removal).await {
-        Ok(()) => ops::remove::run(cx, &four::remove::RemoveArgs { name: args.name.clone() }).await,
-        Err(status) => Err(status),
-    };
-    require_fresh_attributes(cx);
+    let removed = ops::remove::remove(cx, &args.name, removal).await;
     let change = directory.wcc(cx, removed.ok()).await;
     removed.map(|_| change).map_err(|status| failed(status, change))
-}
-
-/// Checks that a name resolves to a directory if and only if it is for RMDIR. A failed lookup is left to the removal.
-async fn check_kind(cx: &Context<'_>, directory: &Node, name: &[u8], removal: Removal) -> Result<(), Status> {
-    let Node::File(directory) = directory else { return Ok(()) };
-    let name = names::validate(name)?;
-    match directory.lookup(cx.caller, name).await.map(|found| found.kind() == FileKind::Directory) {
-        Ok(false) if removal == Removal::Rmdir => Err(Status::NotDir),
-        Ok(true) if removal == Removal::Remove => Err(Status::IsDir),
-        _ => Ok(()),
-    }
 }
 
 pub async fn rename(cx: &mut Context<'_>, args: &RenameArgs) -> Outcome<RenameWcc, RenameWcc> {
@@ -225,7 +193,6 @@ pub async fn rename(cx: &mut Context<'_>, args: &RenameArgs) -> Outcome<RenameWc
         Ok((ops::rename::run(cx, &names).await, to))
     };
     let renamed: Result<_, Status> = renamed.await;
-    require_fresh_attributes(cx);
     let (renamed, to) = match renamed {
         Ok((renamed, to)) => {
             let to = to.wcc(cx, renamed.as_ref().ok().map(|renamed| renamed.target)).await;
@@ -245,7 +212,6 @@ pub async fn link(cx: &mut Context<'_>, args: &LinkArgs) -> Outcome<LinkWcc, Lin
         Ok((ops::link::run(cx, &four::link::LinkArgs { name: args.to.name.clone() }).await, directory))
     };
     let linked: Result<_, Status> = linked.await;
-    require_fresh_attributes(cx);
     let attributes = attributes_of(cx, &file).await.ok();
     let (linked, directory) = match linked {
         Ok((linked, directory)) => (linked.map(|_| ()), directory.wcc(cx, linked.ok()).await),

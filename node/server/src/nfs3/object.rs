@@ -119,10 +119,6 @@ impl Before {
         Self { attributes: last_attributes(&node), node }
     }
 
-    pub(super) fn node(&self) -> &Node {
-        &self.node
-    }
-
     /// Returns the WCC data after the mutation. It has pre-operation attributes if the source's change info proves that
     /// nothing else lies between them and the post-operation attributes. The client then keeps the names that it has cached.
     pub(super) async fn wcc(&self, cx: &Context<'_>, change: Option<ChangeInfo>) -> WccData {

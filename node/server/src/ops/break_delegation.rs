@@ -79,19 +79,12 @@ pub(crate) async fn begin_create<'a>(
 }
 
 /// Like [`begin`], for the object that a name resolves to.
-pub(crate) async fn begin_by_name<'a>(
+pub(crate) async fn begin_if_any<'a>(
     cx: &Context<'a>,
-    directory: &ExportObject,
-    name: &[u8],
+    node: Option<&ExportObject>,
 ) -> Result<Option<MutationGuard<'a>>, Status> {
-    if !may_be_delegated(cx, &directory.export) {
-        return Ok(None);
-    }
-    match directory.lookup(cx.caller, name).await {
-        Ok(file) => begin(cx, &ExportObject { file, ..directory.clone() }).await,
-        // The mutation itself will report the error.
-        Err(_) => Ok(None),
-    }
+    let Some(node) = node else { return Ok(None) };
+    begin(cx, node).await
 }
 
 /// In a cluster, recalls a file's delegations at all nodes and starts a cooldown, before a lock or a share reservation.

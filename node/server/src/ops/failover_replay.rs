@@ -75,13 +75,6 @@ impl NonIdempotentCall {
         }
     }
 
-    /// The object that a name resolves to, if evidence is collected at all.
-    pub async fn resolve(&self, cx: &Context<'_>, directory: &ExportObject, name: &[u8]) -> Option<ExportObject> {
-        self.witness.as_ref()?;
-        let file = directory.lookup(cx.caller, name).await.ok()?;
-        Some(ExportObject { file, ..directory.clone() })
-    }
-
     /// Whether an earlier attempt has created the object that the name resolves to.
     pub async fn has_created(&self, cx: &Context<'_>, directory: &ExportObject, name: &[u8]) -> bool {
         let Some(object) = self.retried_target(cx, directory, name).await else { return false };
@@ -96,8 +89,10 @@ impl NonIdempotentCall {
     }
 
     async fn retried_target(&self, cx: &Context<'_>, directory: &ExportObject, name: &[u8]) -> Option<ExportObject> {
-        let may_be_retry = self.may_be_retransmitted(cx) || self.witness.as_ref()?.has_abandoned(self.client);
-        if may_be_retry { self.resolve(cx, directory, name).await } else { None }
+        if !self.witness.as_ref()?.has_abandoned(self.client) && !self.may_be_retransmitted(cx) {
+            return None;
+        }
+        Some(ExportObject { file: directory.lookup(cx.caller, name).await.ok()?, ..directory.clone() })
     }
 
     fn may_be_retransmitted(&self, cx: &Context<'_>) -> bool {

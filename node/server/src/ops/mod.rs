@@ -55,6 +55,7 @@ pub mod write;
 pub mod xattr;
 
 mod context;
+mod unlink;
 
 pub use context::{Context, WithoutSession};
 pub(crate) use context::{OutOfLine, RESULT_OVERHEAD};
@@ -166,18 +167,19 @@ pub(crate) async fn authorize(
 }
 
 pub(crate) async fn authorize_by_permission(cx: &Context<'_>, node: &ExportObject, access: u32) -> Result<(), Status> {
+    let cache = node.volume().as_cache();
+    // A file server checks each write itself.
+    if cache.is_some() && access != share::ACCESS_READ {
+        return Ok(());
+    }
     let rights = node.data_access(cx.caller).await?;
     let is_allowed = if access == share::ACCESS_READ { rights.read || rights.execute } else { rights.write };
     if is_allowed {
         return Ok(());
     }
     // An owner's descriptor may be older than the mode. Only a file server knows whom it takes for the owner.
-    match node.volume().as_cache() {
-        Some(cache) if access == share::ACCESS_READ => {
-            Ok(cache.read_at_source(&cx.credentials(node), &node.file, 0, 1).await.map(drop)?)
-        }
-        // It checks each write itself.
-        Some(_) => Ok(()),
+    match cache {
+        Some(cache) => Ok(cache.read_at_source(&cx.credentials(node), &node.file, 0, 1).await.map(drop)?),
         None if node.attributes(cx.caller).await?.uid == cx.uid(node) => Ok(()),
         None => Err(Status::Access),
     }

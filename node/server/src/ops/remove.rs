@@ -2,39 +2,71 @@
 
 use bytes::Bytes;
 use forebay_proto::nfs4::{ChangeInfo, OpNumber, Status, ops::remove::RemoveArgs};
+use forebay_vfs::{FileKind, volume::Basis};
 
 use super::{
     Context, break_delegation,
     failover_replay::{Evidence, NonIdempotentCall, replayed_change_info},
     open_pin, sync_mutated,
+    unlink::verified,
 };
 use crate::{
-    files::{handle_collector::Unlinking, names},
+    files::{ExportObject, handle_collector, names},
     state::openings::Target,
 };
 
+/// What a name may lead to. NFSv3 has a procedure for each kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Removal {
+    Any,
+    File,
+    Directory,
+}
+
 pub async fn run(cx: &Context<'_>, args: &RemoveArgs) -> Result<ChangeInfo, Status> {
-    let name = Bytes::copy_from_slice(names::validate(&args.name)?);
+    remove(cx, &args.name, Removal::Any).await
+}
+
+pub(crate) async fn remove(cx: &Context<'_>, name: &[u8], removal: Removal) -> Result<ChangeInfo, Status> {
+    let name = Bytes::copy_from_slice(names::validate(name)?);
     let directory = cx.directory_to_change()?;
     cx.server.namespace.protect_mount_point(directory, &name, cx.caller).await?;
-    let mut call = NonIdempotentCall::new(cx, OpNumber::Remove, &[(directory, &name)]);
-    let _guards =
-        (break_delegation::begin(cx, directory).await?, break_delegation::begin_by_name(cx, directory, &name).await?);
-    let unlinked = Target::name(directory.key(), &name);
-    let needs_pin = |key| open_pin::needs_pin(cx.server, key, unlinked);
-    if call.resolve(cx, directory, &name).await.is_some() {
+    let _guard = break_delegation::begin(cx, directory).await?;
+    let change = verified(|basis| attempt(cx, (directory, &name), removal, basis)).await?;
+    sync_mutated(cx, [directory]).await?;
+    Ok(change)
+}
+
+async fn attempt(
+    cx: &Context<'_>,
+    (directory, name): (&ExportObject, &Bytes),
+    removal: Removal,
+    basis: Basis,
+) -> Result<ChangeInfo, Status> {
+    let entry = directory.entry(cx.caller, name, basis).await?;
+    let victim = entry.object();
+    let mismatch = match victim.as_ref().map(|it| it.kind() == FileKind::Directory) {
+        Some(false) if removal == Removal::Directory => Some(Status::NotDir),
+        Some(true) if removal == Removal::File => Some(Status::IsDir),
+        _ => None,
+    };
+    if let Some(status) = mismatch {
+        return Err(if basis == Basis::Lookup { status } else { Status::NotSame });
+    }
+    let _guard = break_delegation::begin_if_any(cx, victim.as_ref()).await?;
+    let mut call = NonIdempotentCall::new(cx, OpNumber::Remove, &[(directory, name)]);
+    if victim.is_some() {
         call.begin(Evidence::Absence).await;
     }
-    let unlinking = Unlinking::begin(&cx.server.namespace, cx.caller, directory, &name).await;
-    let removed = match directory.remove(cx.caller, &name, needs_pin).await {
+    let unlinked = Target::name(directory.key(), name);
+    let removed = match entry.remove(cx.caller, |key| open_pin::needs_pin(cx.server, key, unlinked)).await {
         Err(Status::NoEnt) if call.was_done(cx, Evidence::Absence).await => {
             Ok((replayed_change_info(cx, directory).await?, None))
         }
         removed => removed,
     };
     let (change, pin) = call.finish(cx, removed).await?;
-    unlinking.done(&cx.server.namespace);
+    handle_collector::on_unlinked(&cx.server.namespace, directory, victim.as_ref());
     open_pin::attach(cx.server, pin, Some(unlinked));
-    sync_mutated(cx, [directory]).await?;
     Ok(change)
 }

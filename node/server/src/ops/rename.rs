@@ -5,14 +5,16 @@ use forebay_proto::nfs4::{
     OpNumber, Status,
     ops::rename::{RenameArgs, RenameOk},
 };
+use forebay_vfs::volume::Basis;
 
 use super::{
     Context, break_delegation, directory_of,
     failover_replay::{Evidence, NonIdempotentCall, replayed_change_info},
     open_pin, sync_mutated,
+    unlink::verified,
 };
 use crate::{
-    files::{Node, handle_collector::Unlinking, names},
+    files::{ExportObject, Node, handle_collector, names},
     state::openings::Target,
 };
 
@@ -27,28 +29,39 @@ pub async fn run(cx: &Context<'_>, args: &RenameArgs) -> Result<RenameOk, Status
     cx.server.namespace.protect_mount_point(source, old, cx.caller).await?;
     cx.server.namespace.protect_mount_point(target, new, cx.caller).await?;
     let (old, new) = (Bytes::copy_from_slice(old), Bytes::copy_from_slice(new));
-    let mut call = NonIdempotentCall::new(cx, OpNumber::Rename, &[(source, &old), (target, &new)]);
-    let _directories = (break_delegation::begin(cx, source).await?, break_delegation::begin(cx, target).await?);
-    let _files = (
-        break_delegation::begin_by_name(cx, source, &old).await?,
-        break_delegation::begin_by_name(cx, target, &new).await?,
+    let _guards = (break_delegation::begin(cx, source).await?, break_delegation::begin(cx, target).await?);
+    let renamed = verified(|basis| attempt(cx, (source, &old), (target, &new), basis)).await?;
+    sync_mutated(cx, [source, target]).await?;
+    Ok(renamed)
+}
+
+async fn attempt(
+    cx: &Context<'_>,
+    (source, old): (&ExportObject, &Bytes),
+    (target, new): (&ExportObject, &Bytes),
+    basis: Basis,
+) -> Result<RenameOk, Status> {
+    let (from, to) = tokio::join!(source.entry(cx.caller, old, basis), target.entry(cx.caller, new, basis));
+    let (from, to) = (from?, to?);
+    let (moved, victim) = (from.object(), to.object());
+    let _guards = (
+        break_delegation::begin_if_any(cx, moved.as_ref()).await?,
+        break_delegation::begin_if_any(cx, victim.as_ref()).await?,
     );
-    let unlinked = Target::name(target.key(), &new);
-    let needs_pin = |key| open_pin::needs_pin(cx.server, key, unlinked);
-    if let Some(object) = call.resolve(cx, source, &old).await {
-        call.begin(Evidence::Object(object.key())).await;
+    let mut call = NonIdempotentCall::new(cx, OpNumber::Rename, &[(source, old), (target, new)]);
+    if let Some(moved) = &moved {
+        call.begin(Evidence::Object(moved.key())).await;
     }
-    let replacing = Unlinking::begin(&cx.server.namespace, cx.caller, target, &new).await;
-    let renamed = match source.rename(cx.caller, &old, target, &new, needs_pin).await {
-        Err(Status::NoEnt) if call.has_named(cx, target, &new).await => {
+    let unlinked = Target::name(target.key(), new);
+    let renamed = match from.rename(cx.caller, &to, |key| open_pin::needs_pin(cx.server, key, unlinked)).await {
+        Err(Status::NoEnt) if call.has_named(cx, target, new).await => {
             Ok((replayed_change_info(cx, source).await?, replayed_change_info(cx, target).await?, None))
         }
         Err(Status::NotDir | Status::IsDir) => Err(Status::Exist),
         renamed => renamed,
     };
     let (source_change, target_change, pin) = call.finish(cx, renamed).await?;
-    replacing.done(&cx.server.namespace);
+    handle_collector::on_unlinked(&cx.server.namespace, target, victim.as_ref());
     open_pin::attach(cx.server, pin, Some(unlinked));
-    sync_mutated(cx, [source, target]).await?;
     Ok(RenameOk { source: source_change, target: target_change })
 }

@@ -238,7 +238,42 @@ async fn nfs3_reply_has_pre_operation_attributes_only_if_nothing_else_changed_th
     lab.files().put("other", "");
     assert_eq!(client.call::<nfs3::Remove>(dir_op(&root, "new")).await.unwrap().before, None);
     running.upstreams[0].is_not_atomic.store(true, Relaxed);
+    for name in ["one", "two"] {
+        assert!(client.create(&root, name).await.directory.before.is_some(), "as the source's own NFSv3 reply");
+    }
+    lab.files().put("another", "");
     assert_eq!(client.create(&root, "new").await.directory.before, None);
+}
+
+#[apply(in_virtual_time)]
+async fn client_keeps_its_names_across_its_own_changes_only_while_the_node_does() {
+    let (lab, running) = start(DEFAULT, RW).await;
+    running.upstreams[0].is_not_atomic.store(true, Relaxed);
+    let client = running.client("a").await;
+    let change = async || {
+        let replies = done(&client, at_then("data", [getattr(&[Attr::Change])])).await;
+        Attributes::from_fattr(&value!(replies, GetAttr)).unwrap().change.unwrap()
+    };
+    let mut known = change().await;
+    for name in ["file", "large"] {
+        let info = value!(done(&client, at_then("data", [remove(name)])).await, Remove);
+        assert_eq!((info.atomic, info.before), (true, known));
+        known = info.after;
+    }
+    sleep(A_WHILE).await;
+    assert_ne!(change().await, known, "another change may have hidden behind those");
+    assert!(!lab.files().exists("large"));
+}
+
+#[apply(in_virtual_time)]
+async fn removal_of_a_name_that_has_become_a_directory_is_judged_by_the_source() {
+    let (lab, running) = start(DEFAULT, RW).await;
+    let (client, root) = version3(&running).await;
+    client.find(&root, "file").await;
+    lab.files().remove("file");
+    lab.files().create("file", Content::Directory(Default::default()));
+    let refused = client.call::<nfs3::Remove>(dir_op(&root, "file")).await.unwrap_err();
+    assert_eq!((refused.status, lab.files().exists("file")), (nfs3::Status::IsDir, true));
 }
 
 #[apply(in_virtual_time)]

@@ -69,13 +69,12 @@ impl Nfs3Source {
     async fn relink_name(&self, by: &RequestContext, how: Relink<'_>) -> Result<Relinked, SourceError> {
         Ok(match how {
             Relink::Link { file, to } => Relinked::in_one(self.link_name(by, file, to.0, to.1).await?, None),
-            Relink::Remove { from, is_proven } => {
-                let existed = is_proven || adapter::resolve_name(self, by, from).await?.is_some();
+            Relink::Remove { from, known } => {
+                let existed = adapter::resolve_name(self, by, from, known).await?.is_some();
                 Relinked::in_one(self.remove_name(by, from.0, from.1, existed).await?, None)
             }
-            Relink::Rename { from, to, proven } => {
-                let object =
-                    if proven.is_some() { proven.copied() } else { adapter::resolve_name(self, by, from).await? };
+            Relink::Rename { from, to, known } => {
+                let object = adapter::resolve_name(self, by, from, known[0]).await?;
                 Relinked::new(self.rename_name(by, object.as_ref(), from, to).await?, None)
             }
         })

@@ -1,4 +1,4 @@
-//! Keeps a mutation at one head of a file server from overtaking later ones at another (decision 62).
+//! Keeps a mutation at one head of a file server from overtaking later ones at another (`docs/internals/sources.md`).
 //!
 //! A session takes reads at once. It takes mutations when its head is on record for the survivors of this node, and no
 //! head that was left can execute an earlier mutation.

@@ -137,6 +137,7 @@ enum Optional {
     Clone,
     Copy,
     Xattr,
+    Verify,
 }
 
 impl Unsupported {

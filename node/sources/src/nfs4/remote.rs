@@ -116,6 +116,10 @@ impl RemoteSource for Nfs4Source {
         self.engine.with_deadline(self.engine.locate()).await
     }
 
+    fn verifies_names(&self, dir: &ObjectId) -> bool {
+        self.may_verify(dir)
+    }
+
     fn can_copy(&self, to: &ObjectId) -> bool {
         self.may_copy(to)
     }

@@ -1,7 +1,7 @@
 //! WRITE and COMMIT. A large write is split to the server's maximum size.
 //!
-//! The reported count covers only the contiguous prefix that was written, and the attributes are from after its last
-//! byte.
+//! The pieces travel together. The reported count covers only the contiguous prefix that was written. The attributes are
+//! the newest in their replies, which are those after the piece that the server has written last.
 
 use bytes::Bytes;
 use forebay_proto::nfs4::{Op, StableHow, Stateid, Status, open, ops::commit::CommitArgs};
@@ -9,7 +9,7 @@ use forebay_vfs::{
     FileAttributes, ObjectId, SourceError,
     remote::{Committed, RequestContext, WccData, Written},
 };
-use futures_util::{StreamExt, stream::FuturesOrdered};
+use futures_util::{FutureExt, StreamExt, stream::FuturesOrdered};
 
 use super::{
     Nfs4Source,
@@ -44,44 +44,26 @@ impl Nfs4Source {
         let max = self.engine.current().await?.write_max();
         // A request above 1 GiB results in a short write, which the trait allows.
         let count = u32::try_from(data.len()).unwrap_or(1 << 30).min(1 << 30);
-        let parts: Vec<_> = pieces(count, max).collect();
-        let part = |(at, size): (u32, u32)| data.slice(at as usize..(at + size) as usize);
-        // The last piece is sent after the others, so that its attributes reflect all of them.
-        let Some((last, others)) = parts.split_last() else { return Err(SourceError::Errno(libc::EINVAL)) };
-        let mut writing: FuturesOrdered<_> = others
-            .iter()
+        let mut writing: FuturesOrdered<_> = pieces(count, max)
             .map(|(at, size)| {
-                self.write_piece(by, file, offset.saturating_add((*at).into()), part((*at, *size)), stable)
+                let part = data.slice(at as usize..(at + size) as usize);
+                self.write_piece(by, file, offset.saturating_add(at.into()), part, stable).map(move |it| (size, it))
             })
             .collect();
-        let mut written: Option<PieceWritten> = None;
-        let mut failed = None;
-        let mut is_contiguous = true;
-        while let Some(piece) = writing.next().await {
+        let (mut written, mut failed, mut is_contiguous) = (None::<PieceWritten>, None, true);
+        while let Some((size, piece)) = writing.next().await {
             // Pieces after a gap may be written, but are not counted.
             match piece {
                 Ok(piece) if is_contiguous => {
-                    is_contiguous = piece.count == others[0].1;
-                    written = Some(written.map_or_else(
-                        || PieceWritten { before: None, ..no_attributes(&piece) },
-                        |sum| add(sum, &piece),
-                    ));
+                    is_contiguous = piece.count == size;
+                    written = Some(written.map_or_else(|| copy_of(&piece), |sum| add(sum, &piece)));
                 }
                 Ok(_) => {}
-                Err(failure) => {
-                    failed = failed.or(Some(failure));
-                    is_contiguous = false;
-                }
+                Err(failure) => (failed, is_contiguous) = (failed.or(Some(failure)), false),
             }
         }
-        if is_contiguous {
-            match self.write_piece(by, file, offset.saturating_add(last.0.into()), part(*last), stable).await {
-                Ok(piece) => written = Some(written.map_or_else(|| copy_of(&piece), |sum| add(sum, &piece))),
-                Err(failure) => failed = Some(failure),
-            }
-        }
-        if failed.is_some() || !is_contiguous {
-            // Other pieces may have been written after the one whose attributes these are.
+        if !is_contiguous {
+            // Other pieces may have been written after those whose attributes are known.
             written = written.map(|sum| PieceWritten { before: None, attributes: None, ..sum });
         }
         match (written, failed) {
@@ -90,7 +72,7 @@ impl Nfs4Source {
                 Ok(Written { changed: WccData { before: None, ..rewritten.changed }, ..rewritten })
             }
             (Some(written), _) => self.finish_write(by, file, written).await,
-            (None, failed) => Err(failed.map_or(SourceError::Errno(libc::EIO), SourceError::from)),
+            (None, failed) => Err(failed.map_or(SourceError::Errno(libc::EINVAL), SourceError::from)),
         }
     }
 
@@ -127,10 +109,7 @@ impl Nfs4Source {
             let rest = data.slice(done as usize..);
             match self.write_once(by, file, stateid, offset.saturating_add(done.into()), rest, stable).await {
                 Ok(piece) => {
-                    // Drop the pre-operation attribute, because other writers may have intervened between two calls.
-                    let total = sum
-                        .take()
-                        .map_or_else(|| copy_of(&piece), |sum| PieceWritten { before: None, ..add(sum, &piece) });
+                    let total = sum.take().map_or_else(|| copy_of(&piece), |sum| add(sum, &piece));
                     if total.count as usize >= data.len() || piece.count == 0 {
                         return Ok(total);
                     }
@@ -208,18 +187,15 @@ fn copy_of(piece: &PieceWritten) -> PieceWritten {
     PieceWritten { attributes: piece.attributes.clone(), ..*piece }
 }
 
-fn no_attributes(piece: &PieceWritten) -> PieceWritten {
-    PieceWritten { attributes: None, ..*piece }
-}
-
-/// Combines two consecutive pieces.
+/// Combines two consecutive pieces. Other writers may have intervened, so there is no pre-operation attribute.
 fn add(sum: PieceWritten, piece: &PieceWritten) -> PieceWritten {
+    let newer = |(one, other)| std::cmp::max_by_key(one, other, |it: &FileAttributes| (it.size, it.changed, it.change));
     PieceWritten {
         count: sum.count + piece.count,
         stable: sum.stable && piece.stable,
         verifier: sum.verifier,
         is_mixed: sum.is_mixed || piece.is_mixed || sum.verifier != piece.verifier,
-        before: sum.before,
-        attributes: piece.attributes.clone(),
+        before: None,
+        attributes: sum.attributes.zip(piece.attributes.clone()).map(newer),
     }
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::{
     Answer, Change, Changed, Committed, CreateResult, DataRead, DirectoryChange, LookupOptions, LookupResult,
     LookupTarget, ObjectInfo, Page, Query, RemoteSource, RequestContext, WccData, Written,
-    relink::{Entry, Relink, Relinked},
+    relink::{Entry, Known, Relink, Relinked},
 };
 use crate::{
     FileAttributes, NewObject, ObjectId, SeekWhat, SetAttributes, SourceError, SpaceAttributes, XattrSet, acl::Acl,
@@ -98,7 +98,7 @@ pub trait SourceCalls: RemoteSource {
         name: &[u8],
     ) -> impl Future<Output = Result<DirectoryChange>> + Send {
         async move {
-            Ok(self.relink(ctx, Relink::Remove { from: (dir, name), is_proven: false }, None).await?.directories.0)
+            Ok(self.relink(ctx, Relink::Remove { from: (dir, name), known: Known::Nothing }, None).await?.directories.0)
         }
     }
 
@@ -108,7 +108,7 @@ pub trait SourceCalls: RemoteSource {
         from: Entry<'_>,
         to: Entry<'_>,
     ) -> impl Future<Output = Result<(DirectoryChange, DirectoryChange)>> + Send {
-        async move { Ok(self.relink(ctx, Relink::Rename { from, to, proven: None }, None).await?.directories) }
+        async move { Ok(self.relink(ctx, Relink::Rename { from, to, known: [Known::Nothing; 2] }, None).await?.directories) }
     }
 }
 

@@ -8,10 +8,32 @@ use crate::{
 /// A directory and a name in it.
 pub type Entry<'a> = (&'a ObjectId, &'a [u8]);
 
-/// An operation that changes an object's names, but not its data.
+/// What the caller knows of a name that is removed or replaced.
 ///
-/// A caller that has just seen the existing name proves it. That saves the lookup without which `ENOENT` for a
-/// retransmission could not be attributed to the first transmission.
+/// A name that was seen within the last second saves the lookup without which `ENOENT` for a retransmission could not be
+/// attributed to the first transmission.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Known<'a> {
+    Nothing,
+    /// It was seen to lead to this object.
+    Seen(&'a ObjectId),
+    /// As `Seen`, and the source must [verify](super::RemoteSource::verifies_names) that.
+    Is(&'a ObjectId),
+    /// It is missing while the directory has this change attribute, which the source must verify.
+    MissingAt(u64),
+}
+
+impl<'a> Known<'a> {
+    pub fn object(self) -> Option<&'a ObjectId> {
+        match self {
+            Self::Seen(object) | Self::Is(object) => Some(object),
+            Self::Nothing | Self::MissingAt(_) => None,
+        }
+    }
+}
+
+/// An operation that changes an object's names, but not its data. If a verification fails, it has no effect and ends with
+/// [`SourceError::NOT_SAME`](crate::SourceError::NOT_SAME).
 #[derive(Clone, Copy, Debug)]
 pub enum Relink<'a> {
     Link {
@@ -21,13 +43,13 @@ pub enum Relink<'a> {
     /// A directory must be empty.
     Remove {
         from: Entry<'a>,
-        is_proven: bool,
+        known: Known<'a>,
     },
-    /// `proven` is the object that the old name resolves to.
+    /// `known` is about the old name and the new one.
     Rename {
         from: Entry<'a>,
         to: Entry<'a>,
-        proven: Option<&'a ObjectId>,
+        known: [Known<'a>; 2],
     },
 }
 

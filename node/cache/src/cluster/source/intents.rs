@@ -6,7 +6,7 @@ use forebay_vfs::{
     ObjectId,
     remote::{
         Change, Changed, CreateResult, LookupOptions, LookupTarget, RequestContext, SourceCalls as _, WccData, Written,
-        relink::Relink,
+        relink::{Entry, Known, Relink},
     },
 };
 use futures_util::future::join_all;
@@ -91,13 +91,15 @@ impl ClusterSource {
 
     async fn relink_intents(&self, ctx: &RequestContext, how: Relink<'_>) -> Result<Vec<WriteIntent>> {
         let (dir, name) = match how {
-            Relink::Rename { from, to, .. } => return self.rename_intents(ctx, from, to).await,
+            Relink::Rename { from, to, known } => return self.rename_intents(ctx, from, to, known).await,
             Relink::Link { to: entry, .. } | Relink::Remove { from: entry, .. } => entry,
         };
         let dir_intent = self.intent(dir, vec![Bytes::copy_from_slice(name)]).await?;
         let file_intent = match how {
             Relink::Link { file, .. } => Some(self.intent(file, Vec::new()).await?),
-            _ => self.intent_for_name(ctx, dir, name, dir_intent.names.first().copied()).await?,
+            Relink::Remove { known, .. } | Relink::Rename { known: [known, _], .. } => {
+                self.intent_for_name(ctx, (dir, name), known, dir_intent.names.first().copied()).await?
+            }
         };
         Ok([dir_intent].into_iter().chain(file_intent).collect())
     }
@@ -108,18 +110,19 @@ impl ClusterSource {
         self.coherence.acquire_intent(&self.name, (object, self.key(object)), names, cache_knows).await
     }
 
-    /// Acquires a write intent for the object that a name resolves to, according to `resolved` or else to the source.
+    /// Acquires a write intent for the object that a name resolves to: the one that the source will verify, or else according
+    /// to the directory's owner, or else to the source.
     async fn intent_for_name(
         &self,
         ctx: &RequestContext,
-        dir: &ObjectId,
-        name: &[u8],
+        (dir, name): Entry<'_>,
+        known: Known<'_>,
         resolved: Option<NameResolution>,
     ) -> Result<Option<WriteIntent>> {
-        let object = match resolved {
-            Some(NameResolution::Object(resolved)) => Some(resolved),
-            Some(NameResolution::Missing) => None,
-            Some(NameResolution::Unknown) | None => {
+        let object = match (known, resolved) {
+            (Known::Is(&object), _) | (_, Some(NameResolution::Object(object))) => Some(object),
+            (Known::MissingAt(_), _) | (_, Some(NameResolution::Missing)) => None,
+            (_, Some(NameResolution::Unknown) | None) => {
                 let target = LookupTarget::Name(*dir, Bytes::copy_from_slice(name));
                 // If the name does not resolve, the mutation itself gets the error.
                 self.direct
@@ -142,6 +145,7 @@ impl ClusterSource {
         ctx: &RequestContext,
         (from, old): (&ObjectId, &[u8]),
         (to, new): (&ObjectId, &[u8]),
+        known: [Known<'_>; 2],
     ) -> Result<Vec<WriteIntent>> {
         let (old_name, new_name) = (Bytes::copy_from_slice(old), Bytes::copy_from_slice(new));
         let mut intents = Vec::with_capacity(4);
@@ -164,8 +168,8 @@ impl ClusterSource {
             }
             [old_target, new_target] = resolved;
         }
-        intents.extend(self.intent_for_name(ctx, from, old, old_target).await?);
-        intents.extend(self.intent_for_name(ctx, to, new, new_target).await?);
+        intents.extend(self.intent_for_name(ctx, (from, old), known[0], old_target).await?);
+        intents.extend(self.intent_for_name(ctx, (to, new), known[1], new_target).await?);
         Ok(intents)
     }
 

@@ -16,4 +16,5 @@ mod pnfs;
 mod prefetch;
 mod publishing;
 mod ring_change;
+mod unlinking;
 mod visibility;

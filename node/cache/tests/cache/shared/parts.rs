@@ -115,7 +115,7 @@ async fn chunk_that_many_reads_touch_is_completed() {
     for block in [3, 12, 6, 15, 1, 9, 4, 13] {
         scene.read(1, 5 * MIB + block * BLOCK + 7, 100).await;
     }
-    assert_eq!((scene.take_fetched().await, scene.cached_bytes().await), (MIB, MIB));
+    assert_eq!((scene.take_fetched().await, scene.cached_bytes().await), (MIB + 8 * 100, MIB));
     scene.read(1, 5 * MIB, 100).await;
     assert_eq!(scene.take_fetched().await, 0);
 }

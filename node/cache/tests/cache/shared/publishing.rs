@@ -373,8 +373,8 @@ async fn mutation_applies_to_all_spellings_at_a_source_that_ignores_case() {
         assert_exists(false).await;
         writer.create(&user, &root, b"readme", true, &SetAttributes::default()).await.unwrap();
         assert_exists(true).await;
-        let (from, to) =
-            (NameIn { directory: &root, name: &"readme".into() }, NameIn { directory: &root, name: &"other".into() });
+        let (old, new) = ("readme".into(), "other".into());
+        let (from, to) = (NameIn::new(&root, &old), NameIn::new(&root, &new));
         writer.rename(&user, from, to, &|_| false).await.unwrap();
         assert_exists(false).await;
     }

@@ -5,6 +5,7 @@ mod changes;
 mod clients;
 mod concurrent;
 mod data;
+mod facts;
 mod full;
 mod listings;
 mod lookups;
@@ -14,6 +15,7 @@ mod prefetch;
 mod races;
 mod reconfiguration;
 mod round_trips;
+mod scattered;
 mod unresponsive;
 
 use std::{sync::Arc, time::Duration};

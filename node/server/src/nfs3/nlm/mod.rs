@@ -1,4 +1,4 @@
-//! The lock manager of NFSv3 (NLM version 4), on the lock table of the metadata store (decision 59).
+//! The lock manager of NFSv3 (NLM version 4), on the lock table of the metadata store (`docs/internals/locks.md`).
 //!
 //! [`calls`] runs the procedures, [`waiting`] grants blocked locks, and [`monitor`] decides which hosts are alive.
 

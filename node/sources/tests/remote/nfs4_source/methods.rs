@@ -358,7 +358,7 @@ async fn calls_errors_and_bytes_are_counted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn relink_reports_the_file_in_the_same_round_trip_and_outlives_a_stale_one() {
-    use forebay_vfs::remote::relink::Relink;
+    use forebay_vfs::remote::relink::{Known, Relink};
     let bench = Bench::new().await;
     std::fs::create_dir(bench.lab.path("dir")).unwrap();
     ["f", "other"].into_iter().for_each(|name| std::fs::write(bench.lab.path(name), b"data").unwrap());
@@ -369,9 +369,15 @@ async fn relink_reports_the_file_in_the_same_round_trip_and_outlives_a_stale_one
     let mut change = file.attributes.change;
     for (how, links) in [
         (Relink::Link { file: &file.id, to: (&root, b"g") }, Some(2)),
-        (Relink::Rename { from: (&root, b"g"), to: (&root, b"h"), proven: Some(&file.id) }, Some(2)),
-        (Relink::Rename { from: (&root, b"h"), to: (&dir, b"h"), proven: Some(&file.id) }, Some(2)),
-        (Relink::Remove { from: (&dir, b"h"), is_proven: true }, Some(1)),
+        (
+            Relink::Rename { from: (&root, b"g"), to: (&root, b"h"), known: [Known::Is(&file.id), Known::Nothing] },
+            Some(2),
+        ),
+        (
+            Relink::Rename { from: (&root, b"h"), to: (&dir, b"h"), known: [Known::Is(&file.id), Known::Nothing] },
+            Some(2),
+        ),
+        (Relink::Remove { from: (&dir, b"h"), known: Known::Is(&file.id) }, Some(1)),
     ] {
         let before = source.counters().snapshot().round_trips;
         let done = source.relink(&by, how, Some(&file.id)).await.unwrap();
@@ -381,8 +387,22 @@ async fn relink_reports_the_file_in_the_same_round_trip_and_outlives_a_stale_one
         assert_eq!((wcc.before, Some(wcc.attributes.links)), (Some(change), links), "{how:?}");
         change = wcc.attributes.change;
     }
-    source.relink(&by, Relink::Remove { from: (&root, b"f"), is_proven: true }, Some(&file.id)).await.unwrap();
-    let how = Relink::Rename { from: (&root, b"other"), to: (&root, b"f"), proven: None };
+    for refuted in [
+        Relink::Remove { from: (&root, b"other"), known: Known::Is(&file.id) },
+        Relink::Remove { from: (&root, b"missing"), known: Known::Is(&file.id) },
+        Relink::Rename {
+            from: (&root, b"f"),
+            to: (&root, b"other"),
+            known: [Known::Is(&file.id), Known::MissingAt(1)],
+        },
+    ] {
+        assert_eq!(source.relink(&by, refuted, Some(&file.id)).await.err(), Some(SourceError::NOT_SAME), "{refuted:?}");
+    }
+    source
+        .relink(&by, Relink::Remove { from: (&root, b"f"), known: Known::Is(&file.id) }, Some(&file.id))
+        .await
+        .unwrap();
+    let how = Relink::Rename { from: (&root, b"other"), to: (&root, b"f"), known: [Known::Nothing; 2] };
     source.relink(&by, how, Some(&file.id)).await.unwrap();
     assert_eq!((find("f").await.is_ok(), find("other").await.unwrap_err()), (true, ENOENT));
 }

@@ -1,0 +1,208 @@
+//! Resolves the names that a mutation removes or replaces, without a round trip if the source verifies the result.
+//!
+//! An existing name is verified by its filehandle. A missing one is verified by the directory's change attribute, which
+//! only pays while nobody else changes the directory. The new name of a RENAME is rarely cached, so a long [`Run`] of
+//! mutations lists its directory once.
+
+use std::{collections::HashSet, sync::Arc, time::Instant};
+
+use forebay_vfs::{
+    Credentials, FileKind, ObjectId, SourceError,
+    remote::{DirectoryChange, SourceCalls as _, relink::Known},
+    volume::{Basis, Evidence},
+};
+use parking_lot::Mutex;
+
+use crate::{CachedFile, CachedSource, NO_ENTRY, listed_names::folded, policy::OPEN_VALIDITY, speculative};
+
+/// A run lists its directory at this many lookups of missing names, and whenever their number has doubled.
+const MISSES_MIN: usize = 4;
+/// The names that it lists for each of those lookups.
+const NAMES_PER_MISS: usize = 512;
+const NAMES_MAX: usize = 32 << 10;
+/// The memory for all runs of an export, and that of one without its names.
+const RUNS_BYTES: u64 = 4 << 20;
+const RUN_BYTES: u64 = 256;
+
+/// A name and what it is taken to lead to.
+#[derive(Clone, Debug)]
+pub(crate) struct Named<'a> {
+    pub(crate) dir: &'a Arc<CachedFile>,
+    pub(crate) name: &'a [u8],
+    pub(crate) object: Option<Arc<CachedFile>>,
+    pub(crate) evidence: Evidence,
+}
+
+impl Named<'_> {
+    /// `id` is that of the object.
+    pub(crate) fn known<'a>(&self, id: &'a Option<ObjectId>) -> Known<'a> {
+        match (id, self.evidence) {
+            (Some(id), Evidence::Verified { .. }) => Known::Is(id),
+            (Some(id), Evidence::Recent) => Known::Seen(id),
+            (None, Evidence::Verified { change }) => Known::MissingAt(change),
+            _ => Known::Nothing,
+        }
+    }
+
+    pub(crate) fn is_verified(&self) -> bool {
+        matches!(self.evidence, Evidence::Verified { .. })
+    }
+}
+
+/// This node's consecutive mutations of a directory, between which the source has reported no other change.
+#[derive(Clone, Debug, Default)]
+struct Run {
+    /// The directory's change attribute after the last of them.
+    change: u64,
+    /// Another change came just before the last one, so the next verification would probably fail.
+    is_contended: bool,
+    /// The lookups of missing names.
+    misses: usize,
+    names: Option<Arc<Names>>,
+    /// The memory of `names` when the run was stored. A weight must not change.
+    bytes: u64,
+}
+
+/// The hashes of all names that a directory has had since `listed`.
+#[derive(Debug)]
+struct Names {
+    listed: Instant,
+    hashes: Mutex<HashSet<u32>>,
+}
+
+#[derive(Clone, Debug)]
+struct Memory;
+
+impl quick_cache::Weighter<u128, Run> for Memory {
+    fn weight(&self, _: &u128, run: &Run) -> u64 {
+        RUN_BYTES + run.bytes
+    }
+}
+
+/// The latest run of each directory, by its key.
+#[derive(Debug)]
+pub(crate) struct Runs(quick_cache::sync::Cache<u128, Run, Memory>);
+
+impl Default for Runs {
+    fn default() -> Self {
+        Self(quick_cache::sync::Cache::with_weighter(1, RUNS_BYTES, Memory))
+    }
+}
+
+impl Runs {
+    fn store(&self, dir: u128, run: Run) {
+        let bytes = run.names.as_ref().map_or(0, |names| 6 * names.hashes.lock().capacity() as u64);
+        self.0.insert(dir, Run { bytes, ..run });
+    }
+
+    /// Records a mutation, which may have added a name. `is_only_change`: the cached attributes were those before it.
+    pub(crate) fn record(&self, dir: u128, change: &DirectoryChange, added: Option<&[u8]>, is_only_change: bool) {
+        let is_continued = |run: &Run| is_only_change && run.change == change.before;
+        let mut run = self.0.get(&dir).filter(is_continued).unwrap_or_default();
+        run.names = run.names.filter(|names| {
+            let mut hashes = names.hashes.lock();
+            hashes.extend(added.map(folded));
+            hashes.len() <= 2 * NAMES_MAX
+        });
+        self.store(dir, Run { change: change.after, is_contended: !is_only_change, ..run });
+    }
+}
+
+impl CachedSource {
+    /// Resolves a name for a mutation. One that the user cannot look up counts as missing, and the mutation reports why.
+    pub(crate) async fn resolve_to_change<'a>(
+        self: &Arc<Self>,
+        user: &Credentials,
+        (dir, name): (&'a Arc<CachedFile>, &'a [u8]),
+        basis: Basis,
+    ) -> Result<Named<'a>, SourceError> {
+        let verifies = basis == Basis::Expectation && self.context.remote.verifies_names(&dir.id());
+        if verifies && let Some(expected) = self.expectation(dir, name) {
+            return Ok(expected);
+        }
+        let (found, ()) = tokio::join!(Box::pin(self.lookup(user, dir, name)), async {
+            if verifies {
+                Box::pin(self.list_if_due(user, dir)).await;
+            }
+        });
+        let object = match found {
+            Ok(object) => Some(object),
+            Err(NO_ENTRY | SourceError::Errno(libc::EACCES)) => None,
+            // The file may be open, so it must not be removed.
+            Err(error) => return Err(error),
+        };
+        if verifies && object.is_none() {
+            self.update_run(dir, |run| run.misses += 1);
+        }
+        let evidence = match object {
+            Some(_) if verifies && is_recent(dir) => Evidence::Verified { change: dir.state().attributes.change },
+            _ => evidence_of_dentry(dir),
+        };
+        Ok(Named { dir, name, object, evidence })
+    }
+
+    /// A name as it is cached, however long ago.
+    pub(crate) fn named<'a>(&self, dir: &'a Arc<CachedFile>, name: &'a [u8]) -> Named<'a> {
+        let key = dir.state().name(name).flatten();
+        let object = key.and_then(|key| self.attributes.table.get(key));
+        Named { dir, name, object, evidence: evidence_of_dentry(dir) }
+    }
+
+    /// What a name leads to unless the directory has changed unnoticed. That needs no grant, since the source verifies it.
+    fn expectation<'a>(&self, dir: &'a Arc<CachedFile>, name: &'a [u8]) -> Option<Named<'a>> {
+        let (dentry, change) = {
+            let state = dir.state();
+            (state.expected_name(name), state.last_attributes()?.change)
+        };
+        let is_missing = || {
+            let run = self.runs.0.get(&dir.key()).unwrap_or_default();
+            let is_unlisted = |names: &Arc<Names>| {
+                // A change may hide behind each mutation.
+                names.listed.elapsed() < self.policy().min_timeout(FileKind::Directory)
+                    && !names.hashes.lock().contains(&folded(name))
+            };
+            !run.is_contended && (dentry.is_some() || run.change == change && run.names.iter().any(is_unlisted))
+        };
+        let object = match dentry.flatten() {
+            Some(key) => Some(self.attributes.table.get(key).filter(|file| file.state().has_names())?),
+            None if is_missing() => None,
+            None => return None,
+        };
+        is_recent(dir).then_some(Named { dir, name, object, evidence: Evidence::Verified { change } })
+    }
+
+    /// Lists the names of a directory once the lookups of its run have cost more than that would.
+    async fn list_if_due(&self, user: &Credentials, dir: &CachedFile) {
+        let Some(run) = self.runs.0.get(&dir.key()) else { return };
+        let (limit, listed) = (run.misses * NAMES_PER_MISS, Instant::now());
+        let is_due = run.misses >= MISSES_MIN && run.misses.is_power_of_two() && limit <= NAMES_MAX;
+        let is_usable = |names: &Arc<Names>| names.listed.elapsed() < self.policy().min_timeout(FileKind::Directory);
+        if !is_due || run.names.iter().any(is_usable) || !self.context.may_speculate() {
+            return;
+        }
+        let names = self.context.remote.list_names(&speculative(user), &dir.id(), limit).await;
+        let Some(names) = names.ok().filter(|names| names.len() < limit) else { return };
+        let hashes = Mutex::new(names.iter().map(|name| folded(name)).collect());
+        self.update_run(dir, |now| {
+            if now.change == run.change {
+                (now.names, now.misses) = (Some(Arc::new(Names { listed, hashes })), 0);
+            }
+        });
+    }
+
+    fn update_run(&self, dir: &CachedFile, update: impl FnOnce(&mut Run)) {
+        if let Some(mut run) = self.runs.0.get(&dir.key()) {
+            update(&mut run);
+            self.runs.store(dir.key(), run);
+        }
+    }
+}
+
+/// Whether the directory was validated so recently that a dentry is as good as a lookup at the source.
+fn is_recent(dir: &CachedFile) -> bool {
+    dir.state().asked.is_some_and(|validated| validated.elapsed() < OPEN_VALIDITY)
+}
+
+fn evidence_of_dentry(dir: &CachedFile) -> Evidence {
+    if is_recent(dir) { Evidence::Recent } else { Evidence::None }
+}
