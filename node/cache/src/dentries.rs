@@ -138,6 +138,10 @@ impl DentryCache {
     pub fn set(&mut self, name: &[u8], target: Option<u128>) -> bool {
         let target = target.map_or(Key::NONE, Key::from);
         let digest = self.budget.digest(name);
+        if let Ok(retired) = self.retired.find_entry(digest.hash(), |dentry| dentry.digest == digest) {
+            retired.remove();
+            self.budget.grow(1);
+        }
         let is_spelling = |dentry: &&Dentry| dentry.digest.hash() == digest.hash();
         if self.entries.iter_hash(digest.hash()).filter(is_spelling).count() >= SPELLINGS_MAX {
             self.remove_cases(digest);

@@ -487,7 +487,7 @@ impl FileState {
             match self.version {
                 Version::Tentative(_) if is_stable => {
                     self.clear_access();
-                    self.clear_dentries();
+                    self.end_dentries(DentryCache::retire);
                     self.version.become_stable(attributes);
                     self.carried_ms = 0;
                 }
@@ -539,7 +539,8 @@ impl FileState {
 
     /// Drops everything that was cached for the previous version.
     fn replace_version(&mut self, attributes: &FileAttributes, stamp: RequestStamp, version: Version, policy: &Policy) {
-        if version_of(attributes) != version_of(&self.attributes) {
+        let has_changed = version_of(attributes) != version_of(&self.attributes);
+        if has_changed {
             self.set_changed(true);
         }
         self.window = policy.min_timeout(attributes.kind);
@@ -549,8 +550,11 @@ impl FileState {
         self.carried_ms = 0;
         // A request in flight may return the previous version: later calls must not join it.
         self.flight = None;
-        self.clear_dentries();
-        self.clear_access();
+        self.end_dentries(if has_changed { DentryCache::clear } else { DentryCache::retire });
+        // A directory that this node has just mutated gets its owner's ID for the same tentative version.
+        if has_changed || version.is_stable() || attributes.kind != FileKind::Directory {
+            self.clear_access();
+        }
     }
 
     /// Forces the next access to revalidate. With `epoch`, replies to requests in flight are not cached either.
@@ -611,10 +615,7 @@ impl FileState {
         }
     }
 
-    fn clear_dentries(&mut self) {
-        self.end_dentries(DentryCache::clear);
-    }
-
+    /// Stops serving the dentries. They are retired if the directory has probably not changed, and else cleared.
     fn end_dentries(&mut self, end: fn(&mut DentryCache)) {
         if let Some(cold) = &mut self.cold {
             cold.may_hide_change = false;
@@ -665,7 +666,7 @@ impl FileState {
     /// Drops the cached metadata, so that the next access revalidates. The version ID stays, because chunks are evicted
     /// separately, by key.
     pub(crate) fn clear_metadata(&mut self) {
-        self.clear_dentries();
+        self.end_dentries(DentryCache::clear);
         self.clear_access();
         self.asked = None;
         if let Some(cold) = &mut self.cold {
@@ -676,7 +677,7 @@ impl FileState {
     /// Invalidates the entry and replaces its tentative version ID. Used when cached content may belong to another
     /// version with the same attributes.
     pub fn renew(&mut self, nonce: u64) {
-        self.clear_dentries();
+        self.end_dentries(DentryCache::retire);
         self.version.renumber(nonce);
         self.carried_ms = 0;
         self.asked = None;

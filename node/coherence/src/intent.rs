@@ -160,12 +160,9 @@ impl WriteIntent {
 
     /// Ends the mutation and returns when the client may get its reply. A valid intent at another node is released in
     /// the background.
-    pub async fn end(self) {
-        if self.may_end_later() {
-            tokio::spawn(self.release(None));
-        } else {
-            self.release(None).await;
-        }
+    pub async fn end(self, after: Option<FileAttributes>) {
+        let (may_end_later, release) = (self.may_end_later(), async move { self.release(after.as_ref()).await });
+        if may_end_later { drop(tokio::spawn(release)) } else { release.await }
     }
 
     /// Releases the intent and waits for the file owner's confirmation. `after` are the object's post-operation

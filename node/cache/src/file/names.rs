@@ -29,7 +29,7 @@ impl FileState {
         self.cold.as_ref()?.dentries.as_ref()?.get(name)
     }
 
-    /// As [`FileState::name`], also for a dentry that was carried across mutations for too long to be served.
+    /// As [`FileState::name`], also for a dentry that is no longer served although the directory has probably not changed.
     pub(crate) fn expected_name(&self, name: &[u8]) -> Option<Option<u128>> {
         self.name(name).or_else(|| self.cold.as_ref()?.dentries.as_ref()?.get_retired(name).map(Some))
     }

@@ -5,8 +5,9 @@ use forebay_coherence::{coherence::Route, intent::WriteIntent, messages::NameRes
 use forebay_vfs::{
     ObjectId,
     remote::{
-        Change, Changed, CreateResult, LookupOptions, LookupTarget, RequestContext, SourceCalls as _, WccData, Written,
-        relink::{Entry, Known, Relink},
+        Change, Changed, CreateResult, DirectoryChange, LookupOptions, LookupTarget, RequestContext, SourceCalls as _,
+        WccData, Written,
+        relink::{Entry, Known, Relink, Relinked},
     },
 };
 use futures_util::future::join_all;
@@ -82,7 +83,11 @@ impl ClusterSource {
                 let (may_end_later, release) = (intent.may_end_later(), self.release_unchanged(intent, wcc));
                 if may_end_later { drop(tokio::spawn(release)) } else { release.await }
             }
-            (Change::Relink { .. } | Change::Create { .. } | Change::Make { .. }, _) => intent.end().await,
+            (Change::Relink { .. } | Change::Create { .. } | Change::Make { .. }, _) => {
+                // With them, a directory's owner answers the next request without the source.
+                let after = directory_change(change, reply, intent.object()).and_then(|it| it.attributes.clone());
+                intent.end(after).await;
+            }
             (_, Some(wcc)) if is_data_unchanged => self.release_unchanged(intent, wcc).await,
             // Released before the reply, because an OPEN that truncates the file may be granted a delegation next.
             _ => intent.release(wcc.map(|wcc| &wcc.attributes)).await,
@@ -184,5 +189,22 @@ impl ClusterSource {
             // A file that has lost its last link must look removed, not changed.
             intent.release(Some(&after).filter(|after| after.links > 0)).await;
         }
+    }
+}
+
+/// What a mutation of names has done to `dir`, if that is one of its directories.
+fn directory_change<'a>(
+    change: &Change<'_>,
+    reply: Option<&'a Changed>,
+    dir: &ObjectId,
+) -> Option<&'a DirectoryChange> {
+    match (change, reply?) {
+        (Change::Create { .. } | Change::Make { .. }, Changed::Created(created)) => Some(&created.directory),
+        (Change::Relink { how, .. }, Changed::Relinked(Relinked { directories: (lost, gained), .. })) => match how {
+            Relink::Link { to, .. } | Relink::Rename { to, .. } if to.0 == dir => Some(gained),
+            Relink::Remove { from, .. } | Relink::Rename { from, .. } if from.0 == dir => Some(lost),
+            _ => None,
+        },
+        _ => None,
     }
 }

@@ -70,13 +70,27 @@ async fn removals_cost_one_call_each_however_long_they_take() {
 async fn renames_to_new_names_share_one_listing() {
     on_each_node(async |cluster, member| {
         for number in 0..FILES {
-            let old = number.to_string();
-            look_up(member, &old).await;
-            change(member, &old, Some(&format!("{number}.exr")), Basis::Expectation).await.unwrap();
+            change(member, &number.to_string(), Some(&format!("{number}.exr")), Basis::Expectation).await.unwrap();
+            sleep(Duration::from_millis(50)).await;
         }
         let calls = cluster.upstream.take_calls();
-        assert!(calls["rename"] == FILES && calls.values().sum::<u64>() <= 2 * FILES + 15, "{calls:?}");
+        assert!(calls["rename"] == FILES && calls.values().sum::<u64>() <= FILES + 10, "{calls:?}");
         assert!(cluster.files.names("").iter().all(|name| name.ends_with(".exr")));
+    })
+    .await;
+}
+
+#[apply(in_virtual_time)]
+async fn directory_needs_no_request_between_the_mutations_of_one_node() {
+    on_each_node(async |cluster, member| {
+        let (volume, root) = (CachedVolume(member.cached.clone()), member.root.clone() as Arc<dyn Object>);
+        for number in 0..10 {
+            change(member, &number.to_string(), None, Basis::Expectation).await.unwrap();
+            sleep(Duration::from_millis(50)).await;
+            volume.attributes(&superuser(), &root).await.unwrap();
+            assert_eq!(volume.acl(&superuser(), &root).await, Err(SourceError::UNSUPPORTED));
+        }
+        assert_eq!(cluster.upstream.take_calls(), [("acl", 1), ("remove", 10)].into());
     })
     .await;
 }

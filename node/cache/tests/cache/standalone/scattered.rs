@@ -19,6 +19,8 @@ async fn bench(size: u64, bytes_per_s: u64) -> Bench {
     bench.files.edit("image", |content| content.truncate(size));
     sleep(Duration::from_secs(100)).await;
     bench.upstream.wire.set(Wire::new((ROUND_TRIP, bytes_per_s))).unwrap();
+    // A reply without data shows the round-trip time.
+    bench.lookup("image").await.unwrap();
     bench
 }
 
