@@ -9,7 +9,7 @@ use forebay_meta::{
     Command, Reply,
     state::{ByteRangeLock, Bytes as Stored, ClientRecord, FileKey, Locking, Range, StateOwner},
 };
-use forebay_vfs::{DirectoryEntry, SetAttributes, SourceError, volume::NameIn};
+use forebay_vfs::{DirectoryEntry, SetAttributes, SourceError};
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
@@ -193,8 +193,7 @@ impl Client {
                 let name = &Bytes::from(history.unique_value().to_string());
                 let file = volume.create(user, directory, name, true, plain).await?.file;
                 let rename = history.begin_write(Register::Name(number), volume.attributes(user, &file).await?.fileid);
-                let current = Bytes::from("current");
-                volume.rename(user, NameIn::new(directory, name), NameIn::new(directory, &current), &|_| false).await?;
+                forebay_fixtures::rename_in(&**volume, user, directory, (name, &"current".into())).await?;
                 history.acknowledge(rename);
             }
             Action::Resolve(number) => {

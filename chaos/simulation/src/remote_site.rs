@@ -8,7 +8,7 @@ use bytes::Bytes;
 use fastrand::Rng;
 use forebay_cache::manage::{Target, names, progress::Progress, selection::Selection, warm::WarmOptions};
 use forebay_fixtures::{File, superuser};
-use forebay_vfs::{Credentials, ObjectId, SetAttributes, SourceError, volume::NameIn};
+use forebay_vfs::{Credentials, ObjectId, SetAttributes, SourceError};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -266,8 +266,7 @@ impl<'a> Site<'a> {
                     let (new, name) = (&Bytes::from("new"), &Bytes::from(number.to_string()));
                     let mode = with_mode(files.stat(path).mode);
                     write(&volume.create(root, directory, new, false, &mode).await?.file).await?;
-                    let (from, to) = (NameIn::new(directory, new), NameIn::new(directory, name));
-                    volume.rename(root, from, to, &|_| false).await.map(drop)
+                    forebay_fixtures::rename_in(&**volume, root, directory, (new, name)).await
                 };
                 match kind {
                     6 => persist(limit, replace).await?,

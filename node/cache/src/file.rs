@@ -357,10 +357,10 @@ impl FileState {
         self.attributes.kind == FileKind::Directory && self.cold().is_some_and(|cold| cold.may_hide_change)
     }
 
-    /// The change attribute for clients while [`FileState::may_hide_change`]. They must not cache names under the
-    /// source's, which remains when this node drops its dentries.
-    pub(crate) fn disguise(&self, change: u64) -> u64 {
-        change.wrapping_add(self.version_id() | 1)
+    /// A change attribute for clients. While [`FileState::may_hide_change`] they must not cache names under the source's,
+    /// which remains when this node drops its dentries.
+    pub(crate) fn shown_change(&self, change: u64) -> u64 {
+        if self.may_hide_change() { change.wrapping_add(self.version_id() | 1) } else { change }
     }
 
     /// When this node requested the attributes, from the source or from the file owner.

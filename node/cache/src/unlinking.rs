@@ -4,7 +4,17 @@
 //! only pays while nobody else changes the directory. The new name of a RENAME is rarely cached, so a long [`Run`] of
 //! mutations lists its directory once.
 
-use std::{collections::HashSet, sync::Arc, time::Instant};
+use std::{
+    collections::HashSet,
+    sync::{
+        Arc,
+        atomic::{
+            AtomicBool,
+            Ordering::{Acquire, Release},
+        },
+    },
+    time::Instant,
+};
 
 use forebay_vfs::{
     Credentials, FileKind, ObjectId, SourceError,
@@ -15,11 +25,9 @@ use parking_lot::Mutex;
 
 use crate::{CachedFile, CachedSource, NO_ENTRY, listed_names::folded, policy::OPEN_VALIDITY, speculative};
 
-/// A run lists its directory at this many lookups of missing names, and whenever their number has doubled.
+/// A run lists its directory after this many lookups of missing names, and uses the result if it has fewer names than this.
 const MISSES_MIN: usize = 4;
-/// The names that it lists for each of those lookups.
-const NAMES_PER_MISS: usize = 512;
-const NAMES_MAX: usize = 32 << 10;
+const NAMES_MAX: usize = 16 << 10;
 /// The memory for all runs of an export, and that of one without its names.
 const RUNS_BYTES: u64 = 4 << 20;
 const RUN_BYTES: u64 = 256;
@@ -59,15 +67,17 @@ struct Run {
     /// The lookups of missing names.
     misses: usize,
     names: Option<Arc<Names>>,
+    /// When the directory was last listed, for this run or an earlier one.
+    listed: Option<Instant>,
     /// The memory of `names` when the run was stored. A weight must not change.
     bytes: u64,
 }
 
-/// The hashes of all names that a directory has had since `listed`.
-#[derive(Debug)]
+/// The hashes of all names that a directory has had since its listing began.
+#[derive(Debug, Default)]
 struct Names {
-    listed: Instant,
     hashes: Mutex<HashSet<u32>>,
+    is_complete: AtomicBool,
 }
 
 #[derive(Clone, Debug)]
@@ -97,8 +107,10 @@ impl Runs {
 
     /// Records a mutation, which may have added a name. `is_only_change`: the cached attributes were those before it.
     pub(crate) fn record(&self, dir: u128, change: &DirectoryChange, added: Option<&[u8]>, is_only_change: bool) {
-        let is_continued = |run: &Run| is_only_change && run.change == change.before;
-        let mut run = self.0.get(&dir).filter(is_continued).unwrap_or_default();
+        let mut run = self.0.get(&dir).unwrap_or_default();
+        if !is_only_change || run.change != change.before {
+            run = Run { listed: run.listed, ..Run::default() };
+        }
         run.names = run.names.filter(|names| {
             let mut hashes = names.hashes.lock();
             hashes.extend(added.map(folded));
@@ -120,19 +132,14 @@ impl CachedSource {
         if verifies && let Some(expected) = self.expectation(dir, name) {
             return Ok(expected);
         }
-        let (found, ()) = tokio::join!(Box::pin(self.lookup(user, dir, name)), async {
-            if verifies {
-                Box::pin(self.list_if_due(user, dir)).await;
-            }
-        });
-        let object = match found {
+        let object = match Box::pin(self.lookup(user, dir, name)).await {
             Ok(object) => Some(object),
             Err(NO_ENTRY | SourceError::Errno(libc::EACCES)) => None,
             // The file may be open, so it must not be removed.
             Err(error) => return Err(error),
         };
         if verifies && object.is_none() {
-            self.update_run(dir, |run| run.misses += 1);
+            self.on_missing_name(user, dir);
         }
         let evidence = match object {
             Some(_) if verifies && is_recent(dir) => Evidence::Verified { change: dir.state().attributes.change },
@@ -157,8 +164,8 @@ impl CachedSource {
         let is_missing = || {
             let run = self.runs.0.get(&dir.key()).unwrap_or_default();
             let is_unlisted = |names: &Arc<Names>| {
-                // A change may hide behind each mutation.
-                names.listed.elapsed() < self.policy().min_timeout(FileKind::Directory)
+                self.is_listing_recent(&run)
+                    && names.is_complete.load(Acquire)
                     && !names.hashes.lock().contains(&folded(name))
             };
             !run.is_contended && (dentry.is_some() || run.change == change && run.names.iter().any(is_unlisted))
@@ -171,30 +178,29 @@ impl CachedSource {
         is_recent(dir).then_some(Named { dir, name, object, evidence: Evidence::Verified { change } })
     }
 
-    /// Lists the names of a directory once the lookups of its run have cost more than that would.
-    async fn list_if_due(&self, user: &Credentials, dir: &CachedFile) {
-        let Some(run) = self.runs.0.get(&dir.key()) else { return };
-        let (limit, listed) = (run.misses * NAMES_PER_MISS, Instant::now());
-        let is_due = run.misses >= MISSES_MIN && run.misses.is_power_of_two() && limit <= NAMES_MAX;
-        let is_usable = |names: &Arc<Names>| names.listed.elapsed() < self.policy().min_timeout(FileKind::Directory);
-        if !is_due || run.names.iter().any(is_usable) || !self.context.may_speculate() {
-            return;
-        }
-        let names = self.context.remote.list_names(&speculative(user), &dir.id(), limit).await;
-        let Some(names) = names.ok().filter(|names| names.len() < limit) else { return };
-        let hashes = Mutex::new(names.iter().map(|name| folded(name)).collect());
-        self.update_run(dir, |now| {
-            if now.change == run.change {
-                (now.names, now.misses) = (Some(Arc::new(Names { listed, hashes })), 0);
-            }
-        });
+    /// A listing serves for a limited time, because a change may hide behind each mutation.
+    fn is_listing_recent(&self, run: &Run) -> bool {
+        run.listed.is_some_and(|at| at.elapsed() < self.policy().min_timeout(FileKind::Directory))
     }
 
-    fn update_run(&self, dir: &CachedFile, update: impl FnOnce(&mut Run)) {
-        if let Some(mut run) = self.runs.0.get(&dir.key()) {
-            update(&mut run);
-            self.runs.store(dir.key(), run);
+    /// Counts the lookup of a missing name for a run, and lists the directory in the background if that is due.
+    fn on_missing_name(&self, user: &Credentials, dir: &CachedFile) {
+        let Some(mut run) = self.runs.0.get(&dir.key()) else { return };
+        run.misses += 1;
+        let may_list = !self.policy().min_timeout(FileKind::Directory).is_zero() && self.context.may_speculate();
+        if run.misses >= MISSES_MIN && may_list && !self.is_listing_recent(&run) {
+            let names = Arc::<Names>::default();
+            (run.names, run.listed) = (Some(names.clone()), Some(Instant::now()));
+            let (remote, ctx, id) = (self.context.remote.clone(), speculative(user), dir.id());
+            tokio::spawn(async move {
+                let listed = remote.list_names(&ctx, &id, NAMES_MAX).await;
+                if let Some(listed) = listed.ok().filter(|listed| listed.len() < NAMES_MAX) {
+                    names.hashes.lock().extend(listed.iter().map(|name| folded(name)));
+                    names.is_complete.store(true, Release);
+                }
+            });
         }
+        self.runs.store(dir.key(), run);
     }
 }
 

@@ -339,10 +339,7 @@ impl Volume for CachedVolume {
         let attributes = |file: &CachedFile| match max_age {
             MaxAge::Since(began) => self.0.attributes_since(file, began),
             MaxAge::AttributeTimeout => self.0.attributes.attributes_now(file, Operation::Read),
-            MaxAge::Unlimited => {
-                let state = file.state();
-                Some(self.0.attributes.client_attributes(&state, state.last_attributes()?.clone()))
-            }
+            MaxAge::Unlimited => file.state().last_attributes().cloned(),
         };
         downcast(object).map(attributes).transpose()
     }

@@ -310,7 +310,7 @@ impl CachedSource {
         self.runs.record(dir.key(), dir_change, added, is_exclusive);
         let (shown_before, after) = {
             let mut state = dir.state();
-            let shown_before = self.attributes.client_change(&state, dir_change.before);
+            let shown_before = state.shown_change(dir_change.before);
             if is_exclusive {
                 state.cold_mut().may_hide_change |= !dir_change.atomic;
                 for (name, key) in names {
@@ -327,12 +327,12 @@ impl CachedSource {
         if dir_change.attributes.is_none() {
             state.invalidate(None);
         }
-        // Clients keep their names for as long as this node does. The change attribute tells them when it drops them.
+        // An NFSv4 client keeps its names for as long as this node does. The change attribute tells it when that ends.
         let is_carried = is_exclusive && !state.carried_for().is_zero();
         DirectoryChange {
             atomic: dir_change.atomic || is_carried,
             before: if is_carried { shown_before } else { dir_change.before },
-            after: self.attributes.client_change(&state, dir_change.after),
+            after: state.shown_change(dir_change.after),
             attributes: dir_change.attributes.clone(),
         }
     }

@@ -1,6 +1,6 @@
 //! The process-wide pool of pipes through which pages are spliced to sockets.
 //!
-//! Each thread keeps one pipe for itself, so that a worker's sends share no lock. There are at most [`PIPES_MAX`] pipes, and a
+//! A worker keeps one pipe for itself, so that its sends share no lock. There are at most [`PIPES_MAX`] pipes, and a
 //! pipe is empty when it is taken.
 
 use std::{
@@ -21,14 +21,16 @@ use crate::frozen::is_frozen;
 
 /// The largest pipe that an unprivileged process may request by default (`fs.pipe-max-size`).
 const PIPE_BYTES: usize = 1 << 20;
-/// The pipes beside one for each core. They take half of the default per-user limit on pipe memory
-/// (`fs.pipe-user-pages-soft`).
-const SHARED_PIPES: usize = 32;
+/// Uses three quarters of the default per-user limit on pipe memory (`fs.pipe-user-pages-soft`).
+const PIPES_MAX: usize = 48;
+/// The threads that may keep a pipe. The others share the rest.
+const KEEPERS_MAX: usize = 32;
 
-/// It is lowered when the kernel refuses a pipe.
-static PIPES_MAX: LazyLock<AtomicUsize> =
-    LazyLock::new(|| (SHARED_PIPES + std::thread::available_parallelism().map_or(0, usize::from)).into());
-thread_local!(static OWN: Cell<Option<Pipe>> = const { Cell::new(None) });
+static KEEPERS: AtomicUsize = AtomicUsize::new(0);
+thread_local! {
+    static OWN: Cell<Option<Pipe>> = const { Cell::new(None) };
+    static IS_KEEPER: bool = KEEPERS.fetch_add(1, Ordering::Relaxed) < KEEPERS_MAX;
+}
 static IDLE: Mutex<Vec<Pipe>> = Mutex::new(Vec::new());
 static OPEN: AtomicUsize = AtomicUsize::new(0);
 /// The sink for draining a pipe before it returns to the pool.
@@ -45,14 +47,12 @@ impl Pipe {
         if let Ok(own @ Some(_)) = OWN.try_with(Cell::take) {
             return own;
         }
-        let (mut idle, open) = (IDLE.lock(), OPEN.load(Ordering::Relaxed));
-        if !idle.is_empty() || open >= PIPES_MAX.load(Ordering::Relaxed) {
+        let mut idle = IDLE.lock();
+        if !idle.is_empty() || OPEN.load(Ordering::Relaxed) >= PIPES_MAX {
             return idle.pop();
         }
         let (out, into) = pipe_with(PipeFlags::CLOEXEC).ok()?;
-        fcntl_setpipe_size(&into, PIPE_BYTES)
-            .inspect_err(|_| PIPES_MAX.store(open.max(SHARED_PIPES), Ordering::Relaxed))
-            .ok()?;
+        fcntl_setpipe_size(&into, PIPE_BYTES).ok()?;
         OPEN.fetch_add(1, Ordering::Relaxed);
         Some(Self { out, into })
     }
@@ -129,10 +129,14 @@ impl Drop for Piped {
             // If draining fails, the pipe is closed instead of reused.
             let _ = self.send(sink.as_fd());
         }
-        if self.is_empty()
-            && let Ok(Some(other)) = OWN.try_with(|own| own.replace(self.pipe.take()))
-        {
-            IDLE.lock().push(other);
+        if !self.is_empty() {
+            return;
+        }
+        if IS_KEEPER.with(|is_keeper| *is_keeper) {
+            let _ = OWN.try_with(|own| self.pipe = own.replace(self.pipe.take()));
+        }
+        if let Some(pipe) = self.pipe.take() {
+            IDLE.lock().push(pipe);
         }
     }
 }

@@ -76,12 +76,8 @@ fn spliced_and_copied_bytes_stay_in_order_even_without_a_free_pipe() {
     let (plain, frozen) = (pattern(3 * ZERO_COPY_MIN), freeze(&pattern(MIB)).unwrap());
     let parts = [b"head", &frozen[..], &frozen[5..ZERO_COPY_MIN + 6], &plain, &frozen[..9], &frozen[1..], b"tail"];
     assert!(send_all(&parts) == parts.concat());
-    let pipes: Vec<_> = (0..1000).map_while(|_| Piped::of_frozen(&frozen[3..])).collect();
-    assert!(
-        (1..=32 + std::thread::available_parallelism().unwrap().get()).contains(&pipes.len()),
-        "{} pipes",
-        pipes.len()
-    );
+    let pipes: Vec<_> = (0..100).map_while(|_| Piped::of_frozen(&frozen[3..])).collect();
+    assert!((1..=48).contains(&pipes.len()), "{} pipes", pipes.len());
     assert!(send_all(&parts) == parts.concat());
     drop(pipes);
     assert!(send_all(&parts) == parts.concat(), "what was left in a pipe went to another socket");

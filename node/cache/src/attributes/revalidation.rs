@@ -84,11 +84,8 @@ impl AttributeCache {
     /// The change attribute of [`AttributeCache::client_attributes`].
     #[inline]
     pub(crate) fn client_change(&self, state: &FileState, change: u64) -> u64 {
-        if state.may_hide_change() {
-            return state.disguise(change);
-        }
-        if !self.context.is_nfs3 || state.version.is_stable() {
-            return change;
+        if !self.context.is_nfs3 || state.version.is_stable() || state.may_hide_change() {
+            return state.shown_change(change);
         }
         change.wrapping_add(1 + state.version_id() % (CHANGE_OFFSETS - 1))
     }

@@ -57,7 +57,11 @@ impl AttributeCache {
 
     /// The export's root, if its path was resolved within the attribute timeout.
     pub(crate) fn root_now(&self) -> Option<Arc<CachedFile>> {
-        self.root_within(self.context.policy().max_timeout(FileKind::Directory).max(OPEN_VALIDITY))
+        self.root_within(self.root_timeout())
+    }
+
+    fn root_timeout(&self) -> Duration {
+        self.context.policy().max_timeout(FileKind::Directory).max(OPEN_VALIDITY)
     }
 
     fn root_within(&self, age: Duration) -> Option<Arc<CachedFile>> {
@@ -91,8 +95,7 @@ impl AttributeCache {
     /// Takes a stored root while the source is down. Its path is resolved again when the source returns.
     pub(crate) fn adopt_root(&self, id: &ObjectId, attributes: &FileAttributes) -> Arc<CachedFile> {
         let root = self.admit_unverified(id, attributes);
-        let timeout = self.context.policy().max_timeout(FileKind::Directory).max(OPEN_VALIDITY);
-        if let (None, Some(resolved_at)) = (self.known_root(), Instant::now().checked_sub(timeout)) {
+        if let (None, Some(resolved_at)) = (self.known_root(), Instant::now().checked_sub(self.root_timeout())) {
             self.roots.set_current(&root, resolved_at);
         }
         root

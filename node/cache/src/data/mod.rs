@@ -368,7 +368,9 @@ impl DataCache {
             }
         }
         if is_isolated && self.goes_ahead_of_its_blocks(&target, &range) {
-            return Box::pin(self.read_ahead_of_blocks((user, file), target, range)).await;
+            let from_owner =
+                if prefers_part { None } else { self.part_from_owner((user, file), (&target, &range)).await };
+            return Box::pin(self.read_ahead_of_blocks((user, file), (target, range), from_owner)).await;
         }
         let began = Instant::now();
         let fetched = self.fetch_range(user, file, target, &range).await;

@@ -72,16 +72,17 @@ impl DataCache {
             && (target.key.index, range.start) != (0, 0)
             && 2 * (range.end - range.start) < blocks.bytes(target.length)
             && !self.fetching.blocks_of(target.scope()).intersects(blocks)
+            // Otherwise the client must wait, or it could queue fetches without limit.
+            && self.memory.fetches.try_charge(CHUNK as usize).is_some()
     }
 
-    /// Reads a range by itself, and fetches its blocks behind it.
+    /// Reads a range by itself unless its owner has provided it, and fetches its blocks behind it.
     pub(super) async fn read_ahead_of_blocks(
         self: &Arc<Self>,
         (user, file): (&Credentials, &Arc<CachedFile>),
-        target: ChunkTarget,
-        range: Range<u64>,
+        (target, range): (ChunkTarget, Range<u64>),
+        from_owner: Option<Result<Bytes, SourceError>>,
     ) -> Result<Bytes, SourceError> {
-        let from_owner = self.part_from_owner((user, file), (&target, &range)).await;
         let own = async {
             match from_owner {
                 Some(part) => part,

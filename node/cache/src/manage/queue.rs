@@ -40,8 +40,8 @@ pub(super) enum Job {
     Open(Box<TreeEntry>, u32),
     /// The chunk at this index. Dequeuing it queues the next one.
     Chunk(Arc<LargeFile>, u64),
-    /// A symbolic link to read.
-    Link(Box<TreeEntry>),
+    /// Symbolic links to read together.
+    Links(Vec<TreeEntry>),
     /// Cached files to persist, and to pin if that is requested.
     Pin(Vec<TreeEntry>),
     /// Files of which this node owns no stripe.

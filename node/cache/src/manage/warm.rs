@@ -21,7 +21,7 @@ use forebay_vfs::{
     Credentials, FileKind, SourceError,
     remote::{LookupOptions, LookupResult, LookupTarget, ObjectInfo, SourceCalls as _},
 };
-use futures_util::{StreamExt, stream::FuturesUnordered};
+use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -48,6 +48,8 @@ use crate::policy::is_stable;
 const PARALLEL: usize = 16;
 /// The maximum number of requests in flight.
 pub const PARALLEL_MAX: usize = 256;
+/// The symbolic links that one job reads at a time.
+const LINKS_PER_JOB: usize = 16;
 /// The number of queued jobs at which the walk pauses.
 const QUEUED_JOBS_MAX: usize = 256;
 /// The maximum number of recently modified files that are deferred until their versions are stable.
@@ -208,7 +210,8 @@ impl<'a> Warmer<'a> {
         // Each node of a cluster would read every link.
         if let (Step::Page { entries, .. }, true) = (&step, stripes.are_all() && target.pattern.is_none()) {
             let links = entries.iter().filter(|entry| entry.attributes.kind == FileKind::Symlink);
-            queue.ready.extend(links.map(|entry| Job::Link(Box::new(entry.clone()))));
+            let links: Vec<_> = links.map(|entry| TreeEntry { target: index, ..entry.clone() }).collect();
+            queue.ready.extend(links.chunks(LINKS_PER_JOB).map(|links| Job::Links(links.to_vec())));
         }
         for entry in target.files_of(step, progress, stripes) {
             let entry = TreeEntry { target: index, ..entry };
@@ -247,12 +250,7 @@ impl<'a> Warmer<'a> {
             Job::Batch(files) => return self.fetch_batch(files).await,
             Job::Open(entry, attempt) => return self.start_large(*entry, attempt).await.into_iter().collect(),
             Job::Chunk(large, index) => return self.fetch_chunk(large, index).await.into_iter().collect(),
-            Job::Link(entry) => {
-                if let Some(link) = self.source.attributes.table.peek(entry.key) {
-                    // A client that needs the link gets the error.
-                    let _ = self.source.facts.fetch(&for_client(self.user), &link, &Fact::Link).await;
-                }
-            }
+            Job::Links(links) => drop(join_all(links.iter().map(|entry| self.read_link(entry))).await),
             Job::Pin(files) => {
                 for entry in &files {
                     self.confirm_pin(entry).await;
@@ -265,6 +263,13 @@ impl<'a> Warmer<'a> {
             }
         }
         Vec::new()
+    }
+
+    /// Caches a link's target. A client that needs it gets any error.
+    async fn read_link(&self, entry: &TreeEntry) {
+        let (Some(link), ctx) = (self.source.attributes.table.peek(entry.key), for_client(self.user)) else { return };
+        self.progress(entry).at(self.target(entry).display_path(&entry.path));
+        self.request(&[], || self.source.facts.fetch(&ctx, &link, &Fact::Link)).await;
     }
 
     /// Counts a small file that was fetched, or any file that was already cached.

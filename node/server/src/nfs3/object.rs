@@ -126,6 +126,8 @@ impl Before {
         let wire = |time: Time| convert::time(Some(NfsTime { seconds: time.seconds, nanoseconds: time.nanoseconds }));
         let proven = || {
             let (change, before, now) = (change?, self.attributes.as_ref()?, last_attributes(&self.node)?);
+            // These are the source's own values. Change info that is atomic only until the cache says otherwise has others,
+            // and must not count, because no later ctime could tell this client.
             let is_adjacent = change.atomic && (before.change, now.change) == (change.before, change.after);
             let attributes =
                 WccAttr { size: before.size, modified: wire(before.modified), changed: wire(before.changed) };

@@ -239,10 +239,8 @@ async fn nfs3_reply_has_pre_operation_attributes_only_if_nothing_else_changed_th
     assert_eq!(client.call::<nfs3::Remove>(dir_op(&root, "new")).await.unwrap().before, None);
     running.upstreams[0].is_not_atomic.store(true, Relaxed);
     for name in ["one", "two"] {
-        assert!(client.create(&root, name).await.directory.before.is_some(), "as the source's own NFSv3 reply");
+        assert_eq!(client.create(&root, name).await.directory.before, None);
     }
-    lab.files().put("another", "");
-    assert_eq!(client.create(&root, "new").await.directory.before, None);
 }
 
 #[apply(in_virtual_time)]

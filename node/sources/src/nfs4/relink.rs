@@ -22,7 +22,7 @@ use super::{
     Nfs4Source, Optional,
     data::change_in,
     engine::{Request, TOO_MANY_OPS},
-    errors::source_error,
+    errors::{is_retryable, source_error},
     names::{change, unknown_change},
     wire::{self, Results, take},
 };
@@ -127,14 +127,19 @@ impl Nfs4Source {
         for check in &compound.checks {
             match (check, results.next().map_or(Status::ServerFault, |reply| reply.status())) {
                 (_, Status::Ok) => {}
-                (Op::Verify(_), Status::NotSupp | Status::AttrNotSupp | Status::Inval | Status::OpIllegal) => {
-                    self.unsupported.insert(compound.dir.fsid, Optional::Verify);
-                    // No earlier transmission has got further.
+                // After a retransmission either may be the work of the first. Removing a new file instead would be worse.
+                (_, Status::NoEnt | Status::NotSame) => return Err(Status::NotSame),
+                (_, status) if is_retryable(status) => return Err(status),
+                (check, status) => {
+                    let is_unsupported =
+                        matches!(status, Status::NotSupp | Status::AttrNotSupp | Status::Inval | Status::OpIllegal);
+                    if is_unsupported && matches!(check, Op::Verify(_)) {
+                        self.unsupported.insert(compound.dir.fsid, Optional::Verify);
+                    }
+                    // The error is not the mutation's, and shows no success of an earlier transmission.
                     results.resent = false;
                     return Err(Status::NotSame);
                 }
-                (_, Status::NoEnt) => return Err(Status::NotSame),
-                (_, status) => return Err(status),
             }
         }
         Ok(())

@@ -95,18 +95,16 @@ impl ClusterSource {
     }
 
     async fn relink_intents(&self, ctx: &RequestContext, how: Relink<'_>) -> Result<Vec<WriteIntent>> {
-        let (dir, name) = match how {
-            Relink::Rename { from, to, known } => return self.rename_intents(ctx, from, to, known).await,
-            Relink::Link { to: entry, .. } | Relink::Remove { from: entry, .. } => entry,
-        };
-        let dir_intent = self.intent(dir, vec![Bytes::copy_from_slice(name)]).await?;
-        let file_intent = match how {
-            Relink::Link { file, .. } => Some(self.intent(file, Vec::new()).await?),
-            Relink::Remove { known, .. } | Relink::Rename { known: [known, _], .. } => {
-                self.intent_for_name(ctx, (dir, name), known, dir_intent.names.first().copied()).await?
+        let of_directory = |(dir, name)| self.intent(dir, vec![Bytes::copy_from_slice(name)]);
+        match how {
+            Relink::Rename { from, to, known } => self.rename_intents(ctx, from, to, known).await,
+            Relink::Link { file, to } => Ok(vec![of_directory(to).await?, self.intent(file, Vec::new()).await?]),
+            Relink::Remove { from, known } => {
+                let directory = of_directory(from).await?;
+                let file = self.intent_for_name(ctx, from, known, directory.names.first().copied()).await?;
+                Ok([directory].into_iter().chain(file).collect())
             }
-        };
-        Ok([dir_intent].into_iter().chain(file_intent).collect())
+        }
     }
 
     /// Acquires a write intent for an object and for `names` in it. The local cache must already know of the mutation.
