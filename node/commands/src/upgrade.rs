@@ -65,11 +65,11 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let (Arguments::Status(Target { node }) | Arguments::Finalize { target: Target { node }, .. }) = arguments;
     let mut status = decode(&node.get("/v1/upgrade", TIMEOUT_SECONDS)?)?;
     if let Arguments::Finalize { one_second, .. } = *arguments {
-        show_changing(&status.changing_exports, one_second);
         let path = if one_second { "/v1/upgrade/finalize?one_second=true" } else { "/v1/upgrade/finalize" };
         let reply = node.action_request(minreq::post, path)?.with_timeout(TIMEOUT_SECONDS).send();
         let reply = reply.with_context(|| format!("cannot reach a node at {}; is it running?", node.admin))?;
         check_status(reply.status_code, reply.as_bytes())?;
+        show_changing(&status.changing_exports, one_second);
         status = decode(reply.as_str()?)?;
     }
     println!("cluster version {}", status.cluster_version);

@@ -47,7 +47,7 @@ impl ExportSettings {
         let example = |option: String| if option == "*" && !self.names_clients { "10.0.0.0/8".into() } else { option };
         Err(ConfigError(format!(
             "export `{}` must state its clients (a network, an address, a name, or `*` for all), and `ro` or `rw`. For example:\n  {}\n\
-             This grants what release 0.3.0 granted:\n  {}",
+             This grants what release 0.3.0 granted, but that release cannot read it:\n  {}",
             self.name,
             self.line(&options.into_iter().map(example).collect::<Vec<_>>()),
             self.line(&self.former_meaning()),

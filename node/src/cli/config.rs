@@ -91,7 +91,8 @@ fn check(options: &Options, offline: bool) -> anyhow::Result<()> {
         Err(Refused { errors, settings: Some(config) }) => (*config, errors),
         Err(refused) => return Err(refused.into()),
     };
-    let meant = all_with_defaults(&config.exports).map_err(|error| refusals.push(error.0));
+    let meant = all_with_defaults(&config.exports);
+    refusals.extend(config.exports.iter().filter_map(|export| Some(export.with_defaults().err()?.0)));
     check::cautions(&config).for_each(|caution| eprintln!("warning: {}", escape(&caution)));
     let mut errors = [check::warnings(&config), refusals].concat();
     // A node starts with an expired certificate, and without optional TLS.

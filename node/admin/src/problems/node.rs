@@ -72,7 +72,7 @@ pub(super) fn add(admin: &Admin, findings: &mut Vec<Finding>) {
     add_foreign_programs(admin, findings);
     for status in jobs::failed_pins(admin).into_iter().take(PINS_SHOWN) {
         // Problems are public, so this names no path.
-        let why = format!("a pin has failed for {} of {} files", status.totals.failed, status.totals.files);
+        let why = format!("a pin has failed for {} files or directories", status.totals.failed);
         let advice = "`forebay jobs` shows the failures. Remove their cause and pin the files again, or unpin them.";
         add_finding(findings, Severity::Warning, "pin-failed", why, advice);
     }
