@@ -2,7 +2,10 @@
 //!
 //! Invariant: a fetch begins only for blocks that are neither cached nor in flight, unless its caller reuses nothing.
 
-use std::{ops::Range, sync::Arc};
+use std::{
+    ops::Range,
+    sync::{Arc, OnceLock},
+};
 
 use bytes::Bytes;
 use forebay_store::{
@@ -36,8 +39,11 @@ pub(super) enum Reuse {
     Nothing,
 }
 
+type Shard = SingleFlight<(Scope, Blocks), Fetched>;
+
+/// Sharded by file. The shards are allocated at first use, since a node may have thousands of exports.
 #[derive(Default)]
-pub(super) struct Flights(SingleFlight<(Scope, Blocks), Fetched>);
+pub(super) struct Flights(OnceLock<Box<[Shard]>>);
 
 /// The fetches that bring what the cache lacks of some blocks.
 pub(super) struct Plan {
@@ -48,9 +54,14 @@ pub(super) struct Plan {
 }
 
 impl Flights {
+    fn shard(&self, (chunk, _): Scope) -> &Shard {
+        let shards = self.0.get_or_init(|| (0..forebay_percore::shards()).map(|_| Shard::default()).collect());
+        &shards[chunk.file as usize % shards.len()]
+    }
+
     /// The fetches in flight for a chunk.
     pub(super) fn of(&self, scope: Scope) -> impl Iterator<Item = (Blocks, Flight<Fetched>)> + use<> {
-        let flights = self.0.within((scope, Blocks::NONE)..=(scope, Blocks::ALL));
+        let flights = self.shard(scope).within((scope, Blocks::NONE)..=(scope, Blocks::ALL));
         flights.into_iter().map(|((_, run), flight)| (run, flight))
     }
 
@@ -72,7 +83,7 @@ impl Flights {
         };
         // A fetch is listed until its data is cached.
         let (fetches, leaders) =
-            self.0.join_within((scope, Blocks::NONE)..=(scope, Blocks::ALL), is_useful, |joined| {
+            self.shard(scope).join_within((scope, Blocks::NONE)..=(scope, Blocks::ALL), is_useful, |joined| {
                 let missing = joined.iter().fold(wanted, |missing, ((_, run), _)| missing - *run);
                 let is_sought = reuse == Reuse::Blocks && !missing.is_empty();
                 let held = if is_sought { parts::held(cache, &scope.0) } else { Blocks::NONE };
