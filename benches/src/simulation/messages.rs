@@ -1,7 +1,5 @@
 //! The simulation's messages, and their sizes in the real encoding.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use forebay_coherence::{
     Grant, GrantRequest, Heartbeat, HeartbeatReply, MutationId, Refusal,
@@ -107,7 +105,7 @@ fn lookup_response(file: FileKey, grant: Grant) -> Response {
 }
 
 fn user() -> Credentials {
-    Credentials { uid: 1000, gid: 1000, groups: Arc::from([1000_u32, 2000]) }
+    Credentials::new(1000, 1000, [1000_u32, 2000])
 }
 
 fn object(file: FileKey) -> ObjectId {

@@ -62,7 +62,7 @@ fn path_of(tool: usize) -> String {
 }
 
 fn user() -> Credentials {
-    Credentials { uid: 1_000, gid: 1_000, groups: [].into() }
+    Credentials::new(1_000, 1_000, [])
 }
 
 async fn find(node: &Node, user: &Credentials, path: &str) -> Result<File> {

@@ -17,8 +17,17 @@ use forebay_vfs::{
 use parking_lot::Mutex;
 
 use crate::{
-    CachedOptions, OnPartition, Policy, counters::CachedCounters, file::Freshness, journal::Journal,
-    ownership::Ownership, prefetch::ledger::Ledger, source_clock::SourceClock, waits::Waits,
+    CachedOptions, OnPartition, Policy,
+    counters::CachedCounters,
+    file::Freshness,
+    journal::Journal,
+    ownership::Ownership,
+    prefetch::{
+        allowance::Waiting,
+        ledger::{Item, Ledger, Mechanism},
+    },
+    source_clock::SourceClock,
+    waits::Waits,
 };
 
 /// What neither the attributes nor the chunks of an object contain: see [`facts`](crate::facts).
@@ -105,6 +114,12 @@ impl Context {
         serve: impl FnOnce() -> F,
     ) -> T {
         self.misses.share((miss, key, user.clone()), || Box::pin(serve())).await
+    }
+
+    /// Charges a user's machine for a prefetch. See [`Ledger::issue`].
+    pub(crate) fn issue(&self, user: &Credentials, item: Item, mechanism: Mechanism, price: u64) -> bool {
+        let waiting = || Waiting { total: self.waits.for_reading(), load: self.remote.load() };
+        self.ledger.issue((item, mechanism), (user.machine, price), waiting)
     }
 
     pub(crate) fn is_prefetching(&self) -> bool {

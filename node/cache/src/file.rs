@@ -48,7 +48,7 @@ mod future_ctime;
 mod mutation;
 mod names;
 mod pending_inheritance;
-mod prefetched;
+pub(crate) mod prefetched;
 mod recorded;
 mod removal;
 mod request;

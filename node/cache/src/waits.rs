@@ -122,6 +122,12 @@ impl Waits {
         microseconds.increment(u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
     }
 
+    /// The sum of the waits that a prefetch might have saved.
+    pub(crate) fn for_reading(&self) -> Duration {
+        let causes = WaitCause::ALL.into_iter().filter(|it| !matches!(it, WaitCause::Mutation | WaitCause::Lock));
+        Duration::from_micros(causes.map(|cause| self.0[cause as usize].1.sum()).sum())
+    }
+
     pub(crate) fn totals(&self) -> Vec<(WaitCause, Duration)> {
         WaitCause::ALL.map(|cause| (cause, Duration::from_micros(self.0[cause as usize].1.sum()))).into()
     }

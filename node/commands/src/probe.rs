@@ -1,5 +1,5 @@
 //! `forebay probe`.
-use std::{io::IsTerminal, path::PathBuf, sync::Arc};
+use std::{io::IsTerminal, path::PathBuf};
 
 use forebay_config::{ExportSettings, SourceTls, encryption};
 use forebay_exports::probe::Probe;
@@ -58,7 +58,7 @@ pub fn run(arguments: Arguments) -> anyhow::Result<()> {
     let probe = Probe {
         tls: arguments.source.remote.encrypted.then(tls).transpose()?,
         export: *arguments.source,
-        user: Credentials { uid: arguments.uid, gid: arguments.gid, groups: Arc::from([]) },
+        user: Credentials::new(arguments.uid, arguments.gid, []),
         scratch: arguments.scratch,
     };
     let progress = |step: &str| {

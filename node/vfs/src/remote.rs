@@ -277,6 +277,17 @@ impl SourceLoad {
         Self { round_trip, is_congested, spare, is_metered: false }
     }
 
+    /// Whether it may be asked for data that clients may never read.
+    pub fn takes_guesses(&self) -> bool {
+        !self.is_metered && !self.is_congested
+    }
+
+    /// The spare bytes per second, in that part of each round trip by which the source is not near.
+    pub fn spare_rate_of_distance(&self) -> f64 {
+        let seconds = self.round_trip.max(NEAR).as_secs_f64();
+        self.spare as f64 / seconds * (1.0 - NEAR.as_secs_f64() / seconds)
+    }
+
     /// Whether a round trip is so short that the bytes of a request matter as much.
     pub fn is_near(&self) -> bool {
         !self.round_trip.is_zero() && self.round_trip < NEAR

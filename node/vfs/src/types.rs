@@ -1,6 +1,11 @@
 //! The vocabulary of a source: handles, attributes, credentials, errors.
 
-use std::{fmt, sync::Arc};
+use std::{
+    fmt,
+    hash::{Hash, Hasher},
+    net::IpAddr,
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
@@ -69,7 +74,7 @@ impl fmt::Debug for SourceHandle {
 pub struct SourceFsid(pub u64);
 
 /// The user of a request, after squashing. The source checks permissions for this user.
-#[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
+#[derive(Clone, Eq, Debug, Serialize, Deserialize)]
 pub struct Credentials {
     /// User id.
     pub uid: u32,
@@ -77,12 +82,54 @@ pub struct Credentials {
     pub gid: u32,
     /// Supplementary groups: at most 16 if they come from an AUTH_SYS credential.
     pub groups: Arc<[u32]>,
+    /// Where the request came from. A user is the same on every machine, so this is neither compared nor sent.
+    #[serde(skip)]
+    pub machine: Machine,
 }
 
 impl Credentials {
+    /// A user on no particular machine.
+    pub fn new(uid: u32, gid: u32, groups: impl Into<Arc<[u32]>>) -> Self {
+        Self { uid, gid, groups: groups.into(), machine: Machine::default() }
+    }
+
     /// The superuser, without supplementary groups.
     pub fn root() -> Self {
-        Self { uid: 0, gid: 0, groups: Arc::from([]) }
+        Self::new(0, 0, [])
+    }
+
+    /// Whether both are the same user on the same machine.
+    pub fn is_same_caller(&self, other: &Self) -> bool {
+        self.machine == other.machine && self == other
+    }
+
+    fn ids(&self) -> (u32, u32, &[u32]) {
+        (self.uid, self.gid, &self.groups)
+    }
+}
+
+impl PartialEq for Credentials {
+    fn eq(&self, other: &Self) -> bool {
+        self.ids() == other.ids()
+    }
+}
+
+impl Hash for Credentials {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.ids().hash(state);
+    }
+}
+
+/// Tells client machines apart, for their shares of a resource. Two IPv6 addresses may have the same.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Hash)]
+pub struct Machine(u32);
+
+impl From<IpAddr> for Machine {
+    fn from(address: IpAddr) -> Self {
+        Self(match address.to_canonical() {
+            IpAddr::V4(address) => address.to_bits(),
+            IpAddr::V6(address) => (0..4).fold(0, |all, word| all ^ (address.to_bits() >> (32 * word)) as u32),
+        })
     }
 }
 

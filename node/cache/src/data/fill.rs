@@ -102,7 +102,7 @@ impl DataCache {
     pub(super) async fn store(&self, to_cache: Vec<ToCache>, fill: Fill, mut permit: FetchPermit) {
         for it in &to_cache {
             permit.reacquire().await;
-            Box::pin(self.insert_chunk(it.key, it.bytes.clone(), it.placement, fill)).await;
+            Box::pin(self.cache.admit(it.key, it.bytes.clone(), it.placement, fill)).await;
         }
         if let Some(last) = to_cache.last() {
             Box::pin(self.merge_parts(last, fill)).await;

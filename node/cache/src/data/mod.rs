@@ -568,14 +568,6 @@ impl DataCache {
         Some((key, state.version.is_stable() && !is_from_owner))
     }
 
-    pub(crate) async fn insert_chunk(&self, key: ChunkKey, bytes: Bytes, placement: Placement, fill: Fill) {
-        // A copy of a peer's chunk stays in RAM, and has cost the source nothing.
-        if fill == Fill::Read && placement.durable {
-            self.context.ledger.record_demand(bytes.len() as u64, Instant::now());
-        }
-        self.cache.admit(key, bytes, placement, fill).await;
-    }
-
     pub(crate) fn placement(&self, durable: bool) -> Placement {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let expires = self.context.options().ttl.map(|ttl| now + ttl.as_secs());
@@ -607,7 +599,7 @@ impl DataCache {
             if is_from_owner && fill == Fill::Guess {
                 file.state().set_unread(0);
             }
-            self.insert_chunk(key, data.bytes.clone(), self.placement(durable), fill).await;
+            self.cache.admit(key, data.bytes.clone(), self.placement(durable), fill).await;
         }
     }
 

@@ -1,7 +1,7 @@
 //! Speculative fetches from large files: read-ahead, the blocks around a miss, and what an open is expected to read.
 //!
 //! Only read-ahead that the length of its run has earned is unconditional. All else is a guess, which needs an
-//! [allowance](crate::prefetch::ledger) and is repaid as clients read its blocks.
+//! [allowance](crate::prefetch::allowance) and is rewarded as clients read its blocks.
 
 use std::{
     ops::Range,
@@ -21,11 +21,12 @@ use forebay_vfs::Credentials;
 use super::{ChunkTarget, DataCache, PART_MAX, by_chunk, flights::Reuse};
 use crate::{
     CHUNK,
-    file::CachedFile,
+    file::{CachedFile, prefetched::Prefetch},
     policy::SMALL_FILE_MAX,
     prefetch::{
+        allowance::WAIT_MULTIPLE,
         footprint::Ranges,
-        ledger::{AROUND_MISS_MAX, Cost, Item, Mechanism, block_waste_limit, data_cost, waste_limit},
+        ledger::{Item, Mechanism},
         readahead::{Ahead, Basis, Extent, WINDOW_MIN},
     },
     speculative,
@@ -84,7 +85,7 @@ impl DataCache {
             return (Vec::new(), false);
         }
         let cold = state.cold_mut();
-        if user.is_some() && cold.reads_as.as_ref() != user {
+        if user.is_some_and(|user| cold.reads_as.as_ref().is_none_or(|last| !last.is_same_caller(user))) {
             cold.reads_as = user.cloned();
         }
         cold.reads.begin_read(now);
@@ -113,6 +114,7 @@ impl DataCache {
             let reads = &mut state.cold_mut().reads;
             (reads.on_wait(offset, Extent { size, limit }, load.round_trip, Instant::now()), reads.is_strided())
         };
+        self.context.ledger.record_demand(user.machine, missed.bytes(target.length));
         self.read_ahead(file, ahead);
         if missed.is_empty() || is_predicted || limit == 0 || file.state().is_volatile() {
             return;
@@ -122,7 +124,7 @@ impl DataCache {
         let count =
             if is_half_cached { CHUNK / BLOCK } else { (load.spare / BLOCK).saturating_sub(missed.count().into()) };
         let around = self.lacking(target, target.all()).nearest(missed, count);
-        self.speculate(user, file, (target, around), Speculation::guess(Mechanism::AroundMiss));
+        self.speculate(user, file, (target, around), Speculation::guess(Mechanism::ReadAhead));
         if held.is_empty() {
             self.on_cold_chunk(user, file, load.spare);
         }
@@ -134,12 +136,12 @@ impl DataCache {
             let mut state = file.state();
             (state.attributes.size, state.cold_mut().reads.on_cold_chunk())
         };
-        if misses < SCATTERED_MIN || size > (HOPED_ROUND_TRIPS * misses).saturating_mul(spare).min(AROUND_MISS_MAX) {
+        if misses < SCATTERED_MIN || size > (WAIT_MULTIPLE * misses).saturating_mul(spare) {
             return;
         }
         for target in (0..size.div_ceil(CHUNK)).map_while(|index| self.target(file, index)) {
             let lacking = self.lacking(&target, target.all());
-            if !self.speculate(user, file, (&target, lacking), Speculation::guess(Mechanism::AroundMiss)) {
+            if !self.speculate(user, file, (&target, lacking), Speculation::guess(Mechanism::ReadAhead)) {
                 return;
             }
         }
@@ -240,10 +242,9 @@ impl DataCache {
         if target.has_parts || lacking.is_empty() { lacking } else { target.all() }
     }
 
-    /// The cost of prefetching `bytes` that no stream is about to read; `None` if the cache has no room for them.
-    pub(crate) fn guess_cost(&self, calls: u32, bytes: u64) -> Option<Cost> {
-        let has_room = self.cache.has_room_for(Fill::Guess, self.guessing.load(Relaxed));
-        has_room.then(|| Cost { calls, bytes, waste_limit: Some(waste_limit(self.context.remote.load())) })
+    /// Whether the source can spare data that no stream is about to read, and the cache has room for it.
+    pub(crate) fn may_guess(&self) -> bool {
+        self.context.remote.load().takes_guesses() && self.cache.has_room_for(Fill::Guess, self.guessing.load(Relaxed))
     }
 
     /// Counts the data of a small file as in flight, for as long as the result exists.
@@ -267,18 +268,15 @@ impl DataCache {
                 self.context.counters.ahead_dropped.increment((fill == Fill::Stream).into());
                 return false;
             };
-            let cost = match is_earned {
-                true => Cost { calls: 0, bytes, waste_limit: None },
-                false => {
-                    let limit = block_waste_limit(mechanism, self.context.remote.load());
-                    Cost { calls: data_cost(bytes), bytes, waste_limit: Some(limit) }
-                }
-            };
-            if !self.context.ledger.issue(Item::Chunk(file.key().into(), index), mechanism, cost) {
+            let (price, prefetch) =
+                if is_earned { (0, Prefetch::Earned) } else { (bytes, Prefetch::Guess(user.machine)) };
+            if !is_earned && !self.context.remote.load().takes_guesses()
+                || !self.context.issue(user, Item::Chunk(file.key().into(), index), mechanism, price)
+            {
                 return false;
             }
             self.context.counters.ahead_chunks.increment(1);
-            file.state().mark_unread(index, run, Some(mechanism));
+            file.state().mark_unread(index, run, prefetch);
             self.fetch(&speculative(user), file, (ChunkTarget { fill, ..*target }, run), Reuse::Blocks, permit);
             true
         })
@@ -298,14 +296,10 @@ impl DataCache {
         let taken = file.state().take_unread_blocks(index, read);
         for it in taken {
             let item = Item::Chunk(file.key().into(), it.index);
-            match it.mechanism {
-                Some(mechanism) => self.context.ledger.record_read(
-                    item,
-                    mechanism,
-                    it.blocks.bytes(length),
-                    self.context.remote.load(),
-                ),
-                None => self.report_first_read(file),
+            match it.prefetch {
+                Prefetch::Guess(client) => self.context.ledger.record_read(item, (client, it.blocks.bytes(length))),
+                Prefetch::Earned => _ = self.context.ledger.record_use([item]),
+                Prefetch::FromOwner => self.report_first_read(file),
             }
         }
     }

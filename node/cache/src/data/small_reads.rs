@@ -67,8 +67,7 @@ impl DataCache {
     pub(super) fn goes_ahead_of_its_blocks(&self, target: &ChunkTarget, range: &Range<u64>) -> bool {
         let (load, blocks) = (self.context.remote.load(), target.blocks_for(range));
         load.is_near()
-            && !load.is_congested
-            && !load.is_metered
+            && load.takes_guesses()
             && (target.key.index, range.start) != (0, 0)
             && 2 * (range.end - range.start) < blocks.bytes(target.length)
             && !self.fetching.blocks_of(target.scope()).intersects(blocks)

@@ -1,13 +1,25 @@
 //! What a file's cache entry records for the prefetching of its data.
 
 use forebay_store::parts::{self, Blocks};
+use forebay_vfs::Machine;
 use smallvec::SmallVec;
 
 use super::FileState;
-use crate::{policy::is_stable, prefetch::ledger::Mechanism};
+use crate::policy::is_stable;
 
 /// The maximum number of prefetched, unread chunks and parts tracked for one file. Reads of older ones count as hits.
 const UNREAD_MAX: usize = 256;
+
+/// Who must learn of the first read of prefetched blocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Prefetch {
+    /// The ledger, which rewards this client.
+    Guess(Machine),
+    /// The ledger, which has charged nothing.
+    Earned,
+    /// The owner, from which the whole small file came.
+    FromOwner,
+}
 
 /// Blocks that were fetched before their first read.
 #[derive(Clone, Copy, Debug)]
@@ -15,8 +27,7 @@ pub(crate) struct Unread {
     /// Of the chunk or part that they came with.
     pub(crate) index: u32,
     pub(crate) blocks: Blocks,
-    /// `None` for a small file that was prefetched from its owner, which must learn of the first read.
-    pub(crate) mechanism: Option<Mechanism>,
+    pub(crate) prefetch: Prefetch,
     /// Some of the other blocks have been read.
     is_begun: bool,
 }
@@ -49,17 +60,17 @@ impl FileState {
 
     /// Records that a chunk was fetched before its first read.
     pub(crate) fn set_unread(&mut self, index: u32) {
-        self.mark_unread(index, Blocks::ALL, None);
+        self.mark_unread(index, Blocks::ALL, Prefetch::FromOwner);
     }
 
     /// Records that these blocks of a chunk or part are fetched before their first read.
-    pub(crate) fn mark_unread(&mut self, index: u32, blocks: Blocks, mechanism: Option<Mechanism>) {
+    pub(crate) fn mark_unread(&mut self, index: u32, blocks: Blocks, prefetch: Prefetch) {
         let unread = &mut self.cold_mut().unread;
         unread.retain(|it| it.index != index);
         if unread.len() == UNREAD_MAX {
             unread.remove(0);
         }
-        unread.push(Unread { index, blocks, mechanism, is_begun: false });
+        unread.push(Unread { index, blocks, prefetch, is_begun: false });
     }
 
     /// Whether a chunk or part is being prefetched, or has been, and no client has asked for any of it yet.
@@ -83,7 +94,7 @@ impl FileState {
         let Some(cold) = &mut self.cold else { return taken };
         cold.unread.retain_mut(|it| {
             if it.blocks.intersects(read) && parts::locate(it.index).0 == chunk {
-                let read = if it.mechanism.is_some() { it.blocks & read } else { it.blocks };
+                let read = if it.prefetch == Prefetch::FromOwner { it.blocks } else { it.blocks & read };
                 taken.push(Unread { blocks: read, ..*it });
                 (it.blocks, it.is_begun) = (it.blocks - read, true);
             }

@@ -4,7 +4,7 @@
 //! files. The data cache does the same for the chunks of large files.
 
 pub(crate) mod activity;
-mod allowance;
+pub(crate) mod allowance;
 pub(crate) mod footprint;
 pub(crate) mod history;
 pub(crate) mod ledger;

@@ -204,7 +204,7 @@ impl Prefetcher {
         self.on_event(Event { user: Some(user), file, parent, needs, is_miss: !missing.is_empty() });
         // A large file's beginning is fetched while its OPEN waits.
         if needs.has(Needs::ACCESS) && missing.has(Needs::DATA) && !file.is_small() {
-            self.start(user, crate::prefetch::ledger::Mechanism::OpenedHead, vec![(file.key().into(), Needs::DATA)]);
+            self.start(user, crate::prefetch::ledger::Mechanism::ReadAhead, vec![(file.key().into(), Needs::DATA)]);
         }
     }
 

@@ -23,7 +23,7 @@ use crate::{
     key::Key,
     policy::{REFRESH_SHARE, SMALL_FILE_MAX},
     prefetch::{
-        ledger::{CALL_COST, Cost, Item, Mechanism, QUEUE_TIMEOUT},
+        ledger::{CALL_COST, Item, Mechanism, QUEUE_TIMEOUT, price},
         series::suffix,
     },
     single_flight::Leader,
@@ -128,7 +128,7 @@ impl Prefetcher {
             return missing;
         }
         let is_volatile = file.state().is_volatile();
-        if is_volatile || mechanism.is_siblings() && self.is_offline(file) { Needs::NONE } else { missing }
+        if is_volatile || mechanism == Mechanism::Siblings && self.is_offline(file) { Needs::NONE } else { missing }
     }
 
     pub(super) fn is_offline(&self, file: &CachedFile) -> bool {
@@ -243,9 +243,8 @@ impl Prefetcher {
             }
             listed.extend(objects.iter().map(|it| it.file.key()));
             // The listing bears the cost.
-            let claim = |it: &&Revalidation| {
-                self.claim(&it.file, Item::Metadata(it.file.key().into()), mechanism, Cost::default())
-            };
+            let claim =
+                |it: &&Revalidation| self.claim((user, &it.file), Item::Metadata(it.file.key().into()), mechanism, 0);
             let claims: Vec<_> = objects.iter().filter_map(claim).collect();
             let (this, user) = (self.clone(), user.clone());
             let mut rest: Vec<_> = objects.into_iter().cloned().collect();
@@ -268,9 +267,15 @@ impl Prefetcher {
             && dir.state().version.is_stable()
     }
 
-    /// Registers a prefetch, unless one is in flight for the object or the credit does not cover it.
-    fn claim(&self, file: &Arc<CachedFile>, item: Item, mechanism: Mechanism, cost: Cost) -> Option<Claim> {
-        let leader = self.fetching.join(file.key()).1.filter(|_| self.context.ledger.issue(item, mechanism, cost))?;
+    /// Registers a prefetch, unless one is in flight for the object or the allowance does not cover it.
+    fn claim(
+        &self,
+        (user, file): (&Credentials, &Arc<CachedFile>),
+        item: Item,
+        mechanism: Mechanism,
+        price: u64,
+    ) -> Option<Claim> {
+        let leader = self.fetching.join(file.key()).1.filter(|_| self.context.issue(user, item, mechanism, price))?;
         file.marks.set_fetching(true);
         Some(Claim { file: file.clone(), item, _leader: leader, data: None })
     }
@@ -285,9 +290,12 @@ impl Prefetcher {
             }
             let (key, size) = (file.key().into(), file.state().attributes.size);
             let item = if missing.has(Needs::DATA) { Item::Head(key) } else { Item::Metadata(key) };
-            let calls = self.cost_of(missing, size);
-            let cost = if missing.has(Needs::DATA) { self.data.guess_cost(calls, size) } else { Some(calls.into()) };
-            let Some(mut claim) = cost.and_then(|cost| self.claim(file, item, mechanism, cost)) else { continue };
+            let price = match missing.has(Needs::DATA) {
+                true if !self.data.may_guess() => continue,
+                true => price(CALL_COST, size),
+                false => price(self.cost_of(missing, size), 0),
+            };
+            let Some(mut claim) = self.claim((user, file), item, mechanism, price) else { continue };
             if missing.has(Needs::DATA) {
                 claim.data = Some(self.data.begin_guess(size));
                 self.context.counters.ahead_files.increment(1);
@@ -359,7 +367,7 @@ impl Prefetcher {
         let (ctx, item, mut cookie) = (speculative(&user), Item::Listing(dir.key().into()), 0);
         for _ in 0..pages {
             let Some(_permit) = self.admit(1).await else { return };
-            let may_send = || self.context.ledger.issue(item, mechanism, LISTING_COST);
+            let may_send = || self.context.issue(&user, item, mechanism, price(LISTING_COST, 0));
             match self.directories.prefetch_page(&ctx, &dir, cookie, needs, may_send).await {
                 Ok(Some(next)) => cookie = next,
                 Ok(None) => return,

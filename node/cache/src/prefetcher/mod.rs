@@ -215,8 +215,8 @@ impl Prefetcher {
                 ledger.record_failure(Item::Head(key));
             }
         }
-        if is_miss {
-            ledger.record_miss();
+        if let Some(user) = user.filter(|_| is_miss && event.needs != Needs::DATA) {
+            ledger.record_miss(user.machine);
         }
         let prefetched_by = ledger.record_use(Item::used_by(key, event.needs));
         let mut needs = self.satisfiable(self.demanded(file, event.needs));
@@ -260,7 +260,7 @@ impl Prefetcher {
             };
             return self.follow_walk(&acting, file, step, now);
         }
-        let was_prefetched = outcome != Outcome::Miss && prefetched_by.is_some_and(Mechanism::is_siblings);
+        let was_prefetched = outcome != Outcome::Miss && prefetched_by == Some(Mechanism::Siblings);
         if let Some(dir) = event.parent.or(listed.map(|(page, _)| page.dir)).filter(|_| is_miss || was_prefetched) {
             let mut budget = None;
             self.state
@@ -275,7 +275,7 @@ impl Prefetcher {
     /// The user on whose behalf to prefetch: the operation's, or else the latest one.
     fn acting_user(&self, user: Option<&Credentials>) -> Option<Credentials> {
         let mut state = self.state.lock();
-        if let Some(user) = user.filter(|user| state.last_user.as_ref() != Some(user)) {
+        if let Some(user) = user.filter(|user| state.last_user.as_ref().is_none_or(|last| !last.is_same_caller(user))) {
             state.users.insert(digest(user), user.clone());
             state.last_user = Some(user.clone());
         }

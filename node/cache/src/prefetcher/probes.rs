@@ -15,7 +15,7 @@ use crate::{
     file::CachedFile,
     key::Key,
     listed_names::is_plain,
-    prefetch::ledger::{CALL_COST, Item, Mechanism},
+    prefetch::ledger::{CALL_COST, Item, Mechanism, price},
     speculative,
 };
 
@@ -46,7 +46,7 @@ impl Prefetcher {
         tokio::spawn(async move {
             let probe = async |dir: Arc<CachedFile>| {
                 let Some(_permit) = this.admit(1).await else { return };
-                if this.context.ledger.issue(Item::Name(dir.key().into()), Mechanism::Tree, CALL_COST) {
+                if this.context.issue(&ctx.user, Item::Name(dir.key().into()), Mechanism::Tree, price(CALL_COST, 0)) {
                     this.directories.prefetch_name(&ctx, &dir, &name).await;
                 }
             };

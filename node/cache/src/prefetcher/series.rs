@@ -16,7 +16,7 @@ use crate::{
     key::Key,
     prefetch::{
         footprint::Footprint,
-        ledger::{CALL_COST, Item, Mechanism},
+        ledger::{CALL_COST, Item, Mechanism, price},
         series::{Entry, Next, Order, Series},
     },
     speculative,
@@ -147,8 +147,8 @@ impl Prefetcher {
             tokio::spawn(async move {
                 let own = this.attributes.table.peek(key.into()).filter(|_| has_footprint);
                 let members = members.into_iter().map(|member| (member, &footprint)).collect();
-                let own = own.iter().map(|file| this.fetch_within(&user, file, &footprint, Mechanism::OpenedHead));
-                tokio::join!(biased; join_all(own), this.fetch_members(&user, dir, members, Mechanism::InOrder));
+                let own = own.iter().map(|file| this.fetch_within(&user, file, &footprint, Mechanism::ReadAhead));
+                tokio::join!(biased; join_all(own), this.fetch_members(&user, dir, members, Mechanism::Siblings));
             });
         }
         is_in_order
@@ -256,7 +256,7 @@ impl Prefetcher {
             };
             if !own.is_empty()
                 && let Some(_permit) = self.admit(calls).await
-                && ledger.issue(Item::Name(dir.key().into()), mechanism, cost)
+                && self.context.issue(user, Item::Name(dir.key().into()), mechanism, price(cost, 0))
                 && self.directories.prefetch_names(&ctx, dir, &own).await
             {
                 ledger.record_use([Item::Name(dir.key().into())]);

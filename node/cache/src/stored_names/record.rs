@@ -101,7 +101,7 @@ fn hash_of(id: &ObjectId) -> u32 {
 /// The user whose rights a pin lends to all others.
 pub(crate) fn anonymous() -> Credentials {
     const NOBODY: u32 = 65_534;
-    Credentials { uid: NOBODY, gid: NOBODY, groups: [].into() }
+    Credentials::new(NOBODY, NOBODY, [])
 }
 
 impl Object {

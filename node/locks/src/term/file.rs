@@ -118,7 +118,7 @@ impl Turn<'_> {
             [index, 1 - index].into_iter().find_map(|it| self.file.openers[it].as_ref().or(row.openers[it].as_ref()));
         let (Opener { uid, gid, groups }, handle) =
             opener.zip(SourceHandle::new(&row.handle.0)).ok_or(LockError::Status(Status::BadHandle))?;
-        let user = Credentials { uid: *uid, gid: *gid, groups: groups.as_slice().into() };
+        let user = Credentials::new(*uid, *gid, groups.as_slice());
         Ok(LockedFile { handle, owner: self.key.to_u128(), user })
     }
 
@@ -134,7 +134,7 @@ impl Turn<'_> {
                 let _ = self.term.session.close(file, stateid).await;
                 return Err(LockError::Status(Status::Expired));
             }
-            let Credentials { uid, gid, ref groups } = file.user;
+            let Credentials { uid, gid, ref groups, .. } = file.user;
             self.file.open = Some(stateid);
             self.file.openers[usize::from(to_write)] = Some(Opener { uid, gid, groups: groups.to_vec() });
         }
@@ -185,7 +185,7 @@ impl Turn<'_> {
         let row = match self.row().filter(|_| self.file.lock.is_some()) {
             Some(row) => row,
             None => {
-                let (Credentials { uid, gid, groups }, mut openers) = (&target.user, self.file.openers.clone());
+                let (Credentials { uid, gid, groups, .. }, mut openers) = (&target.user, self.file.openers.clone());
                 openers[usize::from(span.exclusive)].get_or_insert(Opener {
                     uid: *uid,
                     gid: *gid,

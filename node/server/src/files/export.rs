@@ -544,11 +544,12 @@ impl Export {
 
     /// The credentials with which the caller's operations run.
     pub fn credentials(&self, caller: &Caller) -> Credentials {
-        let options = &self.options;
+        let (options, machine) = (&self.options, caller.address.into());
         let anonymous = || Credentials {
             uid: options.anonymous_uid,
             gid: options.anonymous_gid,
             groups: group_list([].into_iter()),
+            machine,
         };
         let Some((uid, gid, sent_groups)) = caller.credential.user() else { return anonymous() };
         // The primary group is always the client's, so that `newgrp` works there.
@@ -557,7 +558,7 @@ impl Export {
             Squash::All => anonymous(),
             Squash::None => {
                 let groups = looked_up.cloned().unwrap_or_else(|| group_list(sent_groups.iter().copied()));
-                Credentials { uid, gid, groups }
+                Credentials { uid, gid, groups, machine }
             }
             Squash::Root => {
                 let group = |gid: u32| if gid == 0 { options.anonymous_gid } else { gid };
@@ -567,7 +568,7 @@ impl Export {
                     None => group_list(sent_groups.iter().copied().map(group)),
                 };
                 let uid = if uid == 0 { options.anonymous_uid } else { uid };
-                Credentials { uid, gid: group(gid), groups }
+                Credentials { uid, gid: group(gid), groups, machine }
             }
         }
     }

@@ -4,7 +4,7 @@
 //! another link keeps its row. Candidates are the files that this node has unlinked. Files that were removed at the
 //! source, or whose node failed first, are found by a sweep that the leader runs over random slices of the table.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{collections::HashMap, time::Duration};
 
 use forebay_meta::{
     Command,
@@ -135,7 +135,7 @@ async fn are_stale(namespace: &Namespace, index: u32, handles: &[(HandleKey, Sou
     let Some((export, fsid)) = namespace.cached_fsid(index).filter(|_| !handles.is_empty()) else {
         return Some(Vec::new());
     };
-    let user = Credentials { uid: 0, gid: 0, groups: Arc::from([]) };
+    let user = Credentials::root();
     let root = match export.volume.root_now() {
         Some(root) => root.id(),
         None => export.volume.root(&user).await.ok()?.id(),

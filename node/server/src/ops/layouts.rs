@@ -93,7 +93,7 @@ async fn layout(cx: &Context<'_>, args: &LayoutGetArgs) -> Result<LayoutGetOk, S
         return Err(Status::LayoutUnavailable);
     }
     // Data servers read as the file's owner, whom the source may squash or refuse.
-    let owner = Credentials { uid: attrs.uid, gid: attrs.gid, groups: Arc::from([]) };
+    let owner = Credentials::new(attrs.uid, attrs.gid, []);
     if attrs.uid == forebay_vfs::UNKNOWN_ID || !node.volume().access(&owner, &node.file).await?.read {
         return Err(Status::LayoutUnavailable);
     }

@@ -201,7 +201,7 @@ impl LocalSource {
 
     /// Gives the changed directories new change attributes, so that clients revalidate.
     fn expose_changes(&self, changes: Vec<OutOfBand>) {
-        let root = Credentials { uid: 0, gid: 0, groups: Arc::from([]) };
+        let root = Credentials::root();
         for OutOfBand { directory, needs_touch } in changes {
             self.changes.discard(directory.key);
             if !needs_touch {

@@ -125,7 +125,7 @@ impl LocalSource {
             return Err(refused(reason.to_owned()));
         }
         let path = open_root(root).map_err(refused)?;
-        let probe = Credentials { uid: 65_534, gid: 65_534, groups: Arc::from([65_534]) };
+        let probe = Credentials::new(65_534, 65_534, [65_534]);
         Identity::assume(&probe).map(drop).map_err(|_| {
             refused("this process cannot switch to another user; run as root, outside a user namespace".into())
         })?;

@@ -255,7 +255,7 @@ mod tests {
 
     fn key(number: u16) -> Key {
         let file = ObjectId { fsid: SourceFsid(1), handle: SourceHandle::new(&number.to_be_bytes()).unwrap() };
-        Key { file, user: Credentials { uid: 1, gid: 1, groups: [].into() }, access: open::ACCESS_READ }
+        Key { file, user: Credentials::new(1, 1, []), access: open::ACCESS_READ }
     }
 
     #[test]

@@ -57,7 +57,7 @@ mod tests {
     #[test]
     fn excess_groups_are_truncated_to_the_lowest_without_the_primary() {
         let sent = |gid, groups: std::ops::Range<u32>| {
-            let user = Credentials { uid: 1, gid, groups: groups.collect() };
+            let user = Credentials::new(1, gid, groups.collect::<Vec<_>>());
             let Credential::Sys(sys) = credential("test", &user) else { panic!("AUTH_SYS") };
             (sys.gid, sys.groups.to_vec())
         };

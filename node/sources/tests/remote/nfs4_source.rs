@@ -86,7 +86,7 @@ fn connect_to(address: SocketAddr, change: impl FnOnce(&mut Nfs4Options)) -> Arc
 
 /// The context of a client request by `uid`.
 pub fn user(uid: u32) -> RequestContext {
-    RequestContext { user: Credentials { uid, gid: uid, groups: [].into() }, purpose: Purpose::Client }
+    RequestContext { user: Credentials::new(uid, uid, []), purpose: Purpose::Client }
 }
 
 async fn wait_until_up(source: &Nfs4Source) {

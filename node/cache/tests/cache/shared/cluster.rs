@@ -143,6 +143,18 @@ impl Control for Wire {
 }
 
 impl Wire {
+    async fn fetch_range(&self, from: NodeId, epoch: u64, key: ChunkKey, range: ChunkRange) -> PeerFetch {
+        if self.net.is_cut(self.me, from) || !self.net.transmit().await {
+            return PeerFetch::Gone;
+        }
+        let Some(chunks) = self.net.chunks.lock().unwrap().get(&from).cloned() else { return PeerFetch::Gone };
+        let (caller, fetch) = self.request(epoch, key);
+        match chunks.fetch(caller, Fetch { range, ..fetch }).await {
+            Provided::Data { bytes, .. } => PeerFetch::Here(bytes),
+            _ => PeerFetch::Miss,
+        }
+    }
+
     fn request(&self, epoch: u64, key: ChunkKey) -> (Caller, Fetch) {
         let fetch = Fetch {
             file: FileKey::from_u128(key.file).unwrap(),
@@ -158,15 +170,11 @@ impl Wire {
 #[async_trait]
 impl ChunkPeers for Wire {
     async fn fetch(&self, from: NodeId, epoch: u64, key: ChunkKey, _length: u64, _read_ahead: bool) -> PeerFetch {
-        if self.net.is_cut(self.me, from) || !self.net.transmit().await {
-            return PeerFetch::Gone;
-        }
-        let Some(chunks) = self.net.chunks.lock().unwrap().get(&from).cloned() else { return PeerFetch::Gone };
-        let (caller, fetch) = self.request(epoch, key);
-        match chunks.fetch(caller, fetch).await {
-            Provided::Data { bytes, .. } => PeerFetch::Here(bytes),
-            _ => PeerFetch::Miss,
-        }
+        self.fetch_range(from, epoch, key, ChunkRange::WHOLE).await
+    }
+
+    async fn fetch_part(&self, from: NodeId, epoch: u64, key: ChunkKey, range: std::ops::Range<u32>) -> PeerFetch {
+        self.fetch_range(from, epoch, key, ChunkRange::new(range.start, range.end - range.start).unwrap()).await
     }
 
     async fn want(&self, from: NodeId, epoch: u64, request: ChunkRequest) -> PeerFetch {

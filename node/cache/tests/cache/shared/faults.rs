@@ -228,7 +228,7 @@ async fn denied_read_does_not_fail_concurrent_read_by_permitted_user() {
     for node in [data_owner, peer] {
         cluster.node(node).cached.attributes(&superuser(), &files[&node]).await.unwrap();
     }
-    let refused = Credentials { uid: 7, gid: 7, groups: Arc::from([]) };
+    let refused = Credentials::new(7, 7, []);
     *cluster.upstream.denied_uid.lock().unwrap() = Some(refused.uid);
     cluster.upstream.delay_us.store(300_000, Ordering::Relaxed);
     let first = cluster.node(peer).cached.read(&refused, &files[&peer], 0, 8);

@@ -343,7 +343,7 @@ async fn seek_does_not_report_the_holes_of_another_version() {
 async fn cached_refusal_does_not_block_a_write_that_the_source_allows() {
     for nodes in NODES {
         let cluster = read_mostly(nodes).await;
-        let user = Credentials { uid: 1000, gid: 1000, groups: Arc::from([]) };
+        let user = Credentials::new(1000, 1000, []);
         cluster.files.put("shared", b"text");
         let mut files = Vec::new();
         for member in cluster.members.values() {

@@ -159,7 +159,6 @@ async fn sequential_readers_do_not_pay_for_first_chunks_that_opens_leave_unread(
         }
     }
     let wasted = (take_fetched(&bench) - read) / MIB;
-    // The allowance of a cache of this size, and a tenth of the first chunks that were read.
     assert!(wasted <= 9 + 5, "{wasted} of 50 first chunks");
 }
 

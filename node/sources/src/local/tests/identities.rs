@@ -73,7 +73,7 @@ fn access_checks_match_the_kernel() {
             user(BOB, &[]),
             user(BOB, &[ALICE]),
             user(BOB, &[1, 2, 3]),
-            Credentials { uid: BOB, gid: ALICE, groups: Arc::from([9]) },
+            Credentials::new(BOB, ALICE, [9]),
             user(0, &[7]),
             root(),
         ];

@@ -68,7 +68,7 @@ pub(super) fn on_each(test: impl Fn(&Export)) {
 }
 
 pub(super) fn user(uid: u32, groups: &[u32]) -> Credentials {
-    Credentials { uid, gid: uid, groups: Arc::from(groups) }
+    Credentials::new(uid, uid, groups)
 }
 
 pub(super) fn root() -> Credentials {

@@ -236,7 +236,7 @@ async fn calls_carry_user_credential_with_at_most_sixteen_groups() {
     let bench = Bench::new().await;
     let root = bench.root().await;
     bench.server.clear_calls();
-    let user = Credentials { uid: 1234, gid: 5, groups: (0..40).collect::<Vec<_>>().into() };
+    let user = Credentials::new(1234, 5, (0..40).collect::<Vec<_>>());
     let by = RequestContext { user, purpose: Purpose::Ahead };
     let _ = bench.source.lookup_attributes(&by, &name(root, "x"), LookupOptions::default()).await.unwrap();
     let knobs = bench.server.knobs.lock();

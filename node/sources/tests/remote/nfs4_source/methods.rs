@@ -317,10 +317,7 @@ async fn source_checks_permissions_of_calling_user() {
         )
         .await
         .unwrap();
-    let member = RequestContext {
-        user: Credentials { uid: 1001, gid: 1001, groups: [5, 2000].into() },
-        purpose: Purpose::Ahead,
-    };
+    let member = RequestContext { user: Credentials::new(1001, 1001, [5, 2000]), purpose: Purpose::Ahead };
     assert_eq!(source.read(&member, &made.object.id, 0, 10).await.unwrap().data.bytes, "secret");
     let refused = source.write(&member, &made.object.id, 0, Bytes::from_static(b"x"), false).await.unwrap_err();
     assert_eq!(refused, SourceError::Errno(libc::EACCES));
