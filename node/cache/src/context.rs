@@ -24,7 +24,7 @@ use crate::{
     ownership::Ownership,
     prefetch::{
         allowance::Waiting,
-        ledger::{Item, Ledger, Mechanism},
+        ledger::{Item, Ledger, Mechanism, Price},
     },
     source_clock::SourceClock,
     waits::Waits,
@@ -117,7 +117,7 @@ impl Context {
     }
 
     /// Charges a user's machine for a prefetch. See [`Ledger::issue`].
-    pub(crate) fn issue(&self, user: &Credentials, item: Item, mechanism: Mechanism, price: u64) -> bool {
+    pub(crate) fn issue(&self, user: &Credentials, item: Item, mechanism: Mechanism, price: Price) -> bool {
         let waiting = || Waiting { total: self.waits.for_reading(), load: self.remote.load() };
         self.ledger.issue((item, mechanism), (user.machine, price), waiting)
     }

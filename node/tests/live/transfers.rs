@@ -95,11 +95,12 @@ async fn parts_of_chunks_survive_a_restart_and_a_drain() {
     let read_parts = async |farm: &Farm, node: usize| {
         let (before, options) = (sent(farm), SessionOptions::new(farm.nfs(node), format!("reader {node}"), 0, 0));
         let session = Session::open(&options).await.unwrap();
-        for offset in (0..100).map(|chunk| (chunk << 20) + 300_001) {
-            let read = ops::read(Stateid::ANONYMOUS, offset as u64, 999);
+        // A read of less than half of its block would be sent ahead of it.
+        for offset in (0..100).map(|chunk| (chunk << 20) + 270_001) {
+            let read = ops::read(Stateid::ANONYMOUS, offset as u64, 39_999);
             let replies = done(&session, ops::at_then("/tree/large", [read])).await;
             let Some(OpReply::Read(Ok(read))) = replies.last() else { panic!("{replies:?}") };
-            assert!(read.data.as_bytes()[..] == content[offset..offset + 999]);
+            assert!(read.data.as_bytes()[..] == content[offset..offset + 39_999]);
         }
         sent(farm) - before
     };

@@ -26,7 +26,7 @@ use crate::{
     prefetch::{
         allowance::WAIT_MULTIPLE,
         footprint::Ranges,
-        ledger::{Item, Mechanism},
+        ledger::{Item, Mechanism, Price},
         readahead::{Ahead, Basis, Extent, WINDOW_MIN},
     },
     speculative,
@@ -114,7 +114,7 @@ impl DataCache {
             let reads = &mut state.cold_mut().reads;
             (reads.on_wait(offset, Extent { size, limit }, load.round_trip, Instant::now()), reads.is_strided())
         };
-        self.context.ledger.record_demand(user.machine, missed.bytes(target.length));
+        self.context.ledger.record_miss(user.machine, Price::of_blocks(missed.bytes(target.length)));
         self.read_ahead(file, ahead);
         if missed.is_empty() || is_predicted || limit == 0 || file.state().is_volatile() {
             return;
@@ -271,7 +271,7 @@ impl DataCache {
             let (price, prefetch) =
                 if is_earned { (0, Prefetch::Earned) } else { (bytes, Prefetch::Guess(user.machine)) };
             if !is_earned && !self.context.remote.load().takes_guesses()
-                || !self.context.issue(user, Item::Chunk(file.key().into(), index), mechanism, price)
+                || !self.context.issue(user, Item::Chunk(file.key().into(), index), mechanism, Price::of_blocks(price))
             {
                 return false;
             }
@@ -297,7 +297,7 @@ impl DataCache {
         for it in taken {
             let item = Item::Chunk(file.key().into(), it.index);
             match it.prefetch {
-                Prefetch::Guess(client) => self.context.ledger.record_read(item, (client, it.blocks.bytes(length))),
+                Prefetch::Guess(client) => self.context.ledger.record_read(item, client, it.blocks.bytes(length)),
                 Prefetch::Earned => _ = self.context.ledger.record_use([item]),
                 Prefetch::FromOwner => self.report_first_read(file),
             }

@@ -1,24 +1,24 @@
 //! The rule that limits guesses: a floor, plus a multiple of recent use and of the time that clients have waited. Prices are
 //! in bytes. The module reads no clock.
 //!
-//! Use earns a client *credit*. A guess that its credit does not cover is a *debt*. The floor and the waits limit the debts,
-//! and the clients that have any share that limit equally.
+//! Use earns a client *credit*. A guess that its credit does not cover is a *debt*. The floor and the waits limit the sum of
+//! the debts. Once that is reached, a client may still owe an equal share of it.
 
 use std::{
     collections::HashMap,
+    ops::RangeInclusive,
     time::{Duration, Instant},
 };
 
 use forebay_vfs::{Machine, remote::SourceLoad};
 
-/// The floor is what the source has to spare in this many round trips, within these bounds.
+/// The floor for data is what the source has to spare in this many round trips, within these bounds.
 const FLOOR_ROUND_TRIPS: u64 = 32;
-const FLOOR_MIN: u64 = 1 << 20;
-const FLOOR_MAX: u64 = 16 << 20;
+const FLOOR: RangeInclusive<u64> = 1 << 20..=16 << 20;
 /// A guess that is used earns this multiple of its price, so guessing continues while half of it is used.
 const USE_MULTIPLE: u64 = 2;
 /// The time constant with which credit lapses. What lapses repays debt.
-const USE_MEMORY: Duration = Duration::from_secs(10);
+const USE_MEMORY: Duration = Duration::from_secs(30);
 /// The debts may be this multiple of what the link could have carried while clients waited.
 pub(crate) const WAIT_MULTIPLE: u64 = 4;
 /// The time constant with which waits are forgotten. Clients that wait together lose no more of the link than this.
@@ -29,7 +29,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(128);
 const PAUSE_MIN: Duration = Duration::from_secs(10);
 /// How often the limit is computed at most.
 const LIMIT_INTERVAL: Duration = Duration::from_millis(5);
-/// Neither a credit nor the limit exceeds an eighth of the cache. Below this capacity, that share shrinks too: what waste
+/// For data, neither a credit nor the limit exceeds an eighth of the cache. Below this capacity, that share shrinks too: what waste
 /// evicts from a small cache is hotter.
 const SMALL_CACHE: f64 = (2u64 << 30) as f64;
 
@@ -66,23 +66,36 @@ impl Account {
 #[derive(Debug)]
 pub(crate) struct Allowance {
     accounts: HashMap<Machine, Account>,
+    floor: RangeInclusive<u64>,
     ceiling: f64,
     /// The recent waits in seconds, and [`Waiting::total`], at `computed_at`.
     waited: (f64, Duration),
-    /// Each client's limit of debt.
     limit: f64,
+    /// The sum of the debts, and their number.
+    owed: (f64, u32),
     computed_at: Instant,
 }
 
 impl Allowance {
     /// `capacity` is the size of the node's cache in bytes.
-    pub(crate) fn new(capacity: u64, now: Instant) -> Self {
-        let ceiling = (capacity as f64 / 8.0 * (capacity as f64 / SMALL_CACHE).min(1.0)).max(FLOOR_MIN as f64);
+    pub(crate) fn of_data(capacity: u64, now: Instant) -> Self {
+        Self::new(FLOOR, capacity as f64 / 8.0 * (capacity as f64 / SMALL_CACHE).min(1.0), now)
+    }
+
+    /// Metadata takes little of the link or the cache, so its limit depends on neither.
+    pub(crate) fn of_metadata(limit: u64, now: Instant) -> Self {
+        Self::new(limit..=limit, 0.0, now)
+    }
+
+    fn new(floor: RangeInclusive<u64>, ceiling: f64, now: Instant) -> Self {
+        let (limit, waited) = (*floor.start() as f64, Default::default());
         Self {
             accounts: HashMap::new(),
-            ceiling,
-            waited: Default::default(),
-            limit: FLOOR_MIN as f64,
+            floor,
+            ceiling: ceiling.max(limit),
+            waited,
+            limit,
+            owed: (0.0, 0),
             computed_at: now,
         }
     }
@@ -100,9 +113,11 @@ impl Allowance {
         }
         let account = self.accounts.entry(client).or_insert(Account { credit: 0.0, debt: 0.0, active_at: now });
         let (covered, price) = (account.advance(now).credit.min(price as f64), price as f64);
-        let is_allowed = covered == price || account.debt < self.limit;
+        let ((sum, debtors), is_new) = (self.owed, u32::from(account.debt == 0.0));
+        let is_allowed = covered == price || sum < self.limit || account.debt < self.limit / f64::from(debtors.max(1));
         if is_allowed {
             (account.credit, account.debt) = (account.credit - covered, account.debt + price - covered);
+            self.owed = (sum + price - covered, debtors + if covered < price { is_new } else { 0 });
         }
         is_allowed
     }
@@ -113,10 +128,11 @@ impl Allowance {
         // The new waits are taken to be spread evenly over that time.
         let recent = self.waited.0 * left + new * (1.0 - left) * WAIT_MEMORY.div_duration_f64(time);
         self.waited = (recent.min(WAIT_MEMORY.as_secs_f64()), waiting.total);
-        let debtors = self.accounts.values().filter(|it| it.debt > 0.0 && now < it.active_at + PAUSE_MIN).count();
-        let floor = (FLOOR_ROUND_TRIPS * waiting.load.spare).clamp(FLOOR_MIN, FLOOR_MAX);
+        let debts = self.accounts.values().copied().map(|mut it| it.advance(now).debt);
+        self.owed = debts.filter(|debt| *debt > 0.0).fold((0.0, 0), |(sum, count), debt| (sum + debt, count + 1));
+        let floor = (FLOOR_ROUND_TRIPS * waiting.load.spare).clamp(*self.floor.start(), *self.floor.end());
         let limit = floor as f64 + WAIT_MULTIPLE as f64 * self.waited.0 * waiting.load.spare_rate_of_distance();
-        self.limit = limit.min(self.ceiling) / debtors.max(1) as f64;
+        self.limit = limit.min(self.ceiling);
     }
 
     /// Records that a guess of this client was used, by any client.
@@ -162,7 +178,7 @@ mod tests {
             let round_trip = Duration::from_millis(round_trip_ms);
             let load = SourceLoad { spare: round_trip_ms * MIB / 10, ..SourceLoad::new(round_trip, false) };
             let now = Instant::now();
-            Self { allowance: Allowance::new(capacity, now), waiting: Waiting { total: Duration::ZERO, load }, now }
+            Self { allowance: Allowance::of_data(capacity, now), waiting: Waiting { total: Duration::ZERO, load }, now }
         }
 
         /// The MiB that a client may guess after waiting for this many milliseconds.
@@ -194,14 +210,23 @@ mod tests {
         export.allowance.reward(client(1), 100 * MIB, export.now);
         assert_eq!(export.guesses(1, 0), 200);
         export.allowance.reward(client(1), 100 * MIB, export.now);
-        assert_eq!(export.guesses(1, 100_000), 16);
+        assert_eq!(export.guesses(1, 200_000), 16 + 1);
     }
 
     #[test]
     fn wasteful_clients_leave_others_their_share_and_do_not_multiply_the_floor() {
         let mut export = Export::new(1 << 40, 5);
-        assert_eq!([1, 2, 3].map(|number| export.guesses(number, 10)), [16, 16, 8]);
+        assert_eq!([1, 2, 3].map(|number| export.guesses(number, 10)), [16, 8, 6]);
         assert!((4..=200).all(|number| (1..=6).contains(&export.guesses(number, 10))));
         assert!(export.allowance.sweep(export.now) && !export.allowance.sweep(export.now + PAUSE_MAX));
+    }
+
+    #[test]
+    fn clients_that_take_turns_waste_little_of_the_link() {
+        let mut export = Export::new(1 << 40, 100);
+        let mut round = || (0..=255).map(|number| export.guesses(number, 500)).sum::<usize>();
+        round();
+        let wasted = round();
+        assert!(wasted <= 128 * 100 / 10, "{wasted} MiB in 128 s");
     }
 }

@@ -27,6 +27,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) const CALL_COST: u32 = 8;
 /// The price of such a unit, in bytes of data.
 const UNIT_PRICE: u64 = 2 << 10;
+/// The limit of debt for metadata, in calls.
+const METADATA_CALLS: u32 = 4_096;
 /// Data that misses earns `1 / MISS_SHARE` of its price, with which a client finds out whether its guesses have become right.
 const MISS_SHARE: u64 = 64;
 
@@ -42,9 +44,26 @@ pub(crate) fn data_cost(bytes: u64) -> u32 {
     CALL_COST + (bytes.min(CHUNK) >> 13) as u32
 }
 
-/// The price of a guess of this cost, with this much file data.
-pub(crate) fn price(cost: u32, bytes: u64) -> u64 {
-    u64::from(cost) * UNIT_PRICE + bytes
+/// What a guess is charged. Data has an allowance of its own, so that its waste does not end the far cheaper guesses of
+/// metadata.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Price {
+    is_data: bool,
+    bytes: u64,
+}
+
+impl Price {
+    pub(crate) fn of_metadata(cost: u32) -> Self {
+        Self { is_data: false, bytes: u64::from(cost) * UNIT_PRICE }
+    }
+
+    pub(crate) fn of_blocks(bytes: u64) -> Self {
+        Self { is_data: true, bytes }
+    }
+
+    pub(crate) fn of_small_file(size: u64) -> Self {
+        Self::of_blocks(Self::of_metadata(CALL_COST).bytes + size)
+    }
 }
 
 /// Why something was prefetched.
@@ -98,17 +117,24 @@ impl Item {
 struct Outstanding {
     mechanism: Mechanism,
     client: Machine,
-    price: u64,
+    price: Price,
     issued: Instant,
 }
 
 #[derive(Debug)]
 struct Accounts {
     outstanding: HashMap<Item, Outstanding>,
-    allowance: Allowance,
+    metadata: Allowance,
+    data: Allowance,
     /// How many more validations may be prefetched for opens.
     validations: u32,
     is_sweeping: bool,
+}
+
+impl Accounts {
+    fn allowance(&mut self, price: Price) -> &mut Allowance {
+        if price.is_data { &mut self.data } else { &mut self.metadata }
+    }
 }
 
 #[derive(Debug)]
@@ -139,7 +165,8 @@ impl Ledger {
         });
         let accounts = Accounts {
             outstanding: HashMap::new(),
-            allowance: Allowance::new(capacity, Instant::now()),
+            metadata: Allowance::of_metadata(Price::of_metadata(METADATA_CALLS * CALL_COST).bytes, Instant::now()),
+            data: Allowance::of_data(capacity, Instant::now()),
             validations: VALIDATIONS_MAX,
             is_sweeping: false,
         };
@@ -151,18 +178,22 @@ impl Ledger {
     pub(crate) fn issue(
         self: &Arc<Self>,
         (item, mechanism): (Item, Mechanism),
-        (client, price): (Machine, u64),
+        (client, mut price): (Machine, Price),
         waiting: impl FnOnce() -> Waiting,
     ) -> bool {
         let (mut accounts, now) = (self.accounts.lock(), Instant::now());
-        if !accounts.allowance.spend(client, price, waiting, now) {
+        if !accounts.allowance(price).spend(client, price.bytes, waiting, now) {
             return false;
         }
         self.counters[mechanism as usize].issued.increment(1);
-        if let Some(earlier) = accounts.outstanding.insert(item, Outstanding { mechanism, client, price, issued: now })
-        {
+        if let Some(earlier) = accounts.outstanding.get(&item) {
             self.counters[earlier.mechanism as usize].wasted.increment(1);
+            // The pages of a listing, and the batches of a directory's names, are rewarded together.
+            if matches!(item, Item::Listing(_) | Item::Name(_)) && earlier.client == client {
+                price.bytes += earlier.price.bytes;
+            }
         }
+        accounts.outstanding.insert(item, Outstanding { mechanism, client, price, issued: now });
         if !std::mem::replace(&mut accounts.is_sweeping, true) {
             let ledger = self.clone();
             tokio::spawn(permanent("the accounting of prefetches", async move {
@@ -184,7 +215,7 @@ impl Ledger {
         let mut last = None;
         for item in items {
             if let Some(Outstanding { mechanism, client, price, .. }) = self.take_used(&mut accounts, item) {
-                accounts.allowance.reward(client, price, Instant::now());
+                accounts.allowance(price).reward(client, price.bytes, Instant::now());
                 last = Some(mechanism);
             }
         }
@@ -192,10 +223,10 @@ impl Ledger {
     }
 
     /// Records the first read of some of a chunk or part, which rewards only the price of those blocks.
-    pub(crate) fn record_read(&self, item: Item, (client, price): (Machine, u64)) {
+    pub(crate) fn record_read(&self, item: Item, client: Machine, bytes: u64) {
         let mut accounts = self.accounts.lock();
         self.take_used(&mut accounts, item);
-        accounts.allowance.reward(client, price, Instant::now());
+        accounts.data.reward(client, bytes, Instant::now());
     }
 
     fn take_used(&self, accounts: &mut Accounts, item: Item) -> Option<Outstanding> {
@@ -211,14 +242,11 @@ impl Ledger {
         }
     }
 
-    /// A miss of metadata earns one unit, for the same reason as [`MISS_SHARE`].
-    pub(crate) fn record_miss(&self, client: Machine) {
-        self.accounts.lock().allowance.earn(client, UNIT_PRICE, Instant::now());
-    }
-
-    /// Records that blocks are fetched because a client needs them.
-    pub(crate) fn record_demand(&self, client: Machine, bytes: u64) {
-        self.accounts.lock().allowance.earn(client, bytes / MISS_SHARE, Instant::now());
+    /// Records that a client has had to fetch something. Metadata earns its price, so useless speculation at most doubles
+    /// the calls that clients cause.
+    pub(crate) fn record_miss(&self, client: Machine, price: Price) {
+        let earned = if price.is_data { price.bytes / MISS_SHARE } else { price.bytes };
+        self.accounts.lock().allowance(price).earn(client, earned, Instant::now());
     }
 
     pub(crate) fn record_open(&self) {
@@ -240,7 +268,8 @@ impl Ledger {
             self.counters[overdue.mechanism as usize].wasted.increment(1);
         }
         accounts.outstanding.shrink_to_fit();
-        accounts.is_sweeping = accounts.allowance.sweep(now) || !accounts.outstanding.is_empty();
+        accounts.is_sweeping =
+            accounts.metadata.sweep(now) | accounts.data.sweep(now) || !accounts.outstanding.is_empty();
         accounts.is_sweeping
     }
 
@@ -261,16 +290,18 @@ mod tests {
         let (ledger, client) = (Ledger::new("/x", 1 << 40), Machine::default());
         let mut items = (0..).map(|number: u128| (Item::Head(number.into()), Mechanism::Siblings));
         let issue = |item: &_| {
-            ledger.issue(*item, (client, price(CALL_COST, 0)), || Waiting {
+            ledger.issue(*item, (client, Price::of_metadata(CALL_COST)), || Waiting {
                 total: Duration::ZERO,
                 load: SourceLoad::new(Duration::ZERO, false),
             })
         };
-        assert_eq!(items.by_ref().take_while(issue).count(), 64);
+        assert_eq!(items.by_ref().take_while(issue).count(), 4_096);
+        ledger.record_miss(client, Price::of_metadata(2 * CALL_COST));
+        assert!(issue(&items.next().unwrap()));
         let first = Key::from(0);
         assert_eq!(ledger.record_use(Item::used_by(first, Needs::METADATA)), None, "a stat does not use data");
         assert_eq!(ledger.record_use(Item::used_by(first, Needs::OPEN)), Some(Mechanism::Siblings));
         ledger.sweep(Instant::now() + USE_TIMEOUT);
-        assert_eq!(ledger.totals(), PrefetchTotals { issued: 64, used: 1, wasted: 63 });
+        assert_eq!(ledger.totals(), PrefetchTotals { issued: 4_097, used: 1, wasted: 4_096 });
     }
 }

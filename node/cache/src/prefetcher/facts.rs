@@ -10,7 +10,7 @@ use crate::{
     context::Fact,
     facts::Facts,
     file::digest,
-    prefetch::ledger::{CALL_COST, Mechanism, price},
+    prefetch::ledger::{CALL_COST, Mechanism, Price},
     speculative,
 };
 
@@ -25,7 +25,7 @@ impl Prefetcher {
         file: &CachedFile,
         fact: &Fact,
     ) {
-        self.context.ledger.record_miss(user.machine);
+        self.context.ledger.record_miss(user.machine, Price::of_metadata(CALL_COST));
         let is_predictable = !matches!(fact, Fact::Seek(..)) && self.context.policy().caches_attributes();
         let Some((page, position)) = file.state().listed().filter(|_| is_predictable) else { return };
         let earlier = {
@@ -49,7 +49,7 @@ impl Prefetcher {
                 if facts.has(&ctx.user, &sibling, &fact) || ledger.is_outstanding(item) {
                     return;
                 }
-                if this.context.issue(&ctx.user, item, Mechanism::Siblings, price(CALL_COST, 0)) {
+                if this.context.issue(&ctx.user, item, Mechanism::Siblings, Price::of_metadata(CALL_COST)) {
                     let _ = facts.fetch(&ctx, &sibling, &fact).await;
                     if !facts.has(&ctx.user, &sibling, &fact) {
                         ledger.record_failure(item);

@@ -23,7 +23,7 @@ use crate::{
     key::Key,
     policy::{REFRESH_SHARE, SMALL_FILE_MAX},
     prefetch::{
-        ledger::{CALL_COST, Item, Mechanism, QUEUE_TIMEOUT, price},
+        ledger::{CALL_COST, Item, Mechanism, Price, QUEUE_TIMEOUT},
         series::suffix,
     },
     single_flight::Leader,
@@ -243,8 +243,9 @@ impl Prefetcher {
             }
             listed.extend(objects.iter().map(|it| it.file.key()));
             // The listing bears the cost.
-            let claim =
-                |it: &&Revalidation| self.claim((user, &it.file), Item::Metadata(it.file.key().into()), mechanism, 0);
+            let claim = |it: &&Revalidation| {
+                self.claim((user, &it.file), Item::Metadata(it.file.key().into()), mechanism, Price::of_metadata(0))
+            };
             let claims: Vec<_> = objects.iter().filter_map(claim).collect();
             let (this, user) = (self.clone(), user.clone());
             let mut rest: Vec<_> = objects.into_iter().cloned().collect();
@@ -273,7 +274,7 @@ impl Prefetcher {
         (user, file): (&Credentials, &Arc<CachedFile>),
         item: Item,
         mechanism: Mechanism,
-        price: u64,
+        price: Price,
     ) -> Option<Claim> {
         let leader = self.fetching.join(file.key()).1.filter(|_| self.context.issue(user, item, mechanism, price))?;
         file.marks.set_fetching(true);
@@ -292,8 +293,8 @@ impl Prefetcher {
             let item = if missing.has(Needs::DATA) { Item::Head(key) } else { Item::Metadata(key) };
             let price = match missing.has(Needs::DATA) {
                 true if !self.data.may_guess() => continue,
-                true => price(CALL_COST, size),
-                false => price(self.cost_of(missing, size), 0),
+                true => Price::of_small_file(size),
+                false => Price::of_metadata(self.cost_of(missing, size)),
             };
             let Some(mut claim) = self.claim((user, file), item, mechanism, price) else { continue };
             if missing.has(Needs::DATA) {
@@ -367,7 +368,7 @@ impl Prefetcher {
         let (ctx, item, mut cookie) = (speculative(&user), Item::Listing(dir.key().into()), 0);
         for _ in 0..pages {
             let Some(_permit) = self.admit(1).await else { return };
-            let may_send = || self.context.issue(&user, item, mechanism, price(LISTING_COST, 0));
+            let may_send = || self.context.issue(&user, item, mechanism, Price::of_metadata(LISTING_COST));
             match self.directories.prefetch_page(&ctx, &dir, cookie, needs, may_send).await {
                 Ok(Some(next)) => cookie = next,
                 Ok(None) => return,

@@ -39,7 +39,7 @@ use crate::{
     prefetch::{
         activity::{Activity, Probe},
         history::{History, Outcome, Use},
-        ledger::{CALL_COST, Item, Mechanism, data_cost},
+        ledger::{CALL_COST, Item, Mechanism, Price, data_cost},
         tree::{Step, Walk},
     },
     single_flight::SingleFlight,
@@ -208,15 +208,20 @@ impl Prefetcher {
             true if file.marks.is_fetching() || self.directories.listing_in_flight(file).is_some() => Outcome::Late,
             true => Outcome::Miss,
         };
+        let client = user.map(|user| user.machine).unwrap_or_default();
         if outcome == Outcome::Miss {
             ledger.record_failure(Item::Metadata(key));
             let version_id = file.state().version_id();
             if event.needs.has(Needs::DATA) && !self.data.has_head(file, version_id) {
                 ledger.record_failure(Item::Head(key));
+                if file.is_small() {
+                    let size = file.state().attributes.size;
+                    ledger.record_miss(client, Price::of_small_file(size));
+                }
             }
         }
-        if let Some(user) = user.filter(|_| is_miss && event.needs != Needs::DATA) {
-            ledger.record_miss(user.machine);
+        if is_miss {
+            ledger.record_miss(client, Price::of_metadata(CALL_COST));
         }
         let prefetched_by = ledger.record_use(Item::used_by(key, event.needs));
         let mut needs = self.satisfiable(self.demanded(file, event.needs));

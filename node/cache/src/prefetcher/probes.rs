@@ -15,7 +15,7 @@ use crate::{
     file::CachedFile,
     key::Key,
     listed_names::is_plain,
-    prefetch::ledger::{CALL_COST, Item, Mechanism, price},
+    prefetch::ledger::{CALL_COST, Item, Mechanism, Price},
     speculative,
 };
 
@@ -46,7 +46,12 @@ impl Prefetcher {
         tokio::spawn(async move {
             let probe = async |dir: Arc<CachedFile>| {
                 let Some(_permit) = this.admit(1).await else { return };
-                if this.context.issue(&ctx.user, Item::Name(dir.key().into()), Mechanism::Tree, price(CALL_COST, 0)) {
+                if this.context.issue(
+                    &ctx.user,
+                    Item::Name(dir.key().into()),
+                    Mechanism::Tree,
+                    Price::of_metadata(CALL_COST),
+                ) {
                     this.directories.prefetch_name(&ctx, &dir, &name).await;
                 }
             };

@@ -16,7 +16,7 @@ use crate::{
     key::Key,
     prefetch::{
         footprint::Footprint,
-        ledger::{CALL_COST, Item, Mechanism, price},
+        ledger::{CALL_COST, Item, Mechanism, Price},
         series::{Entry, Next, Order, Series},
     },
     speculative,
@@ -256,7 +256,7 @@ impl Prefetcher {
             };
             if !own.is_empty()
                 && let Some(_permit) = self.admit(calls).await
-                && self.context.issue(user, Item::Name(dir.key().into()), mechanism, price(cost, 0))
+                && self.context.issue(user, Item::Name(dir.key().into()), mechanism, Price::of_metadata(cost))
                 && self.directories.prefetch_names(&ctx, dir, &own).await
             {
                 ledger.record_use([Item::Name(dir.key().into())]);
