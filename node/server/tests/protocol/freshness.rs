@@ -264,7 +264,7 @@ async fn client_keeps_its_names_across_its_own_changes_only_while_the_node_does(
 }
 
 #[apply(in_virtual_time)]
-async fn removal_of_a_name_that_has_become_a_directory_is_judged_by_the_source() {
+async fn source_decides_the_removal_of_a_name_that_has_become_a_directory() {
     let (lab, running) = start(DEFAULT, RW).await;
     let (client, root) = version3(&running).await;
     client.find(&root, "file").await;
