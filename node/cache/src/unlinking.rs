@@ -9,7 +9,7 @@ use std::{
     sync::{
         Arc,
         atomic::{
-            AtomicBool,
+            AtomicBool, AtomicUsize,
             Ordering::{Acquire, Release},
         },
     },
@@ -25,9 +25,11 @@ use parking_lot::Mutex;
 
 use crate::{CachedFile, CachedSource, NO_ENTRY, listed_names::folded, policy::OPEN_VALIDITY, speculative};
 
-/// A run lists its directory after this many lookups of missing names, and uses the result if it has fewer names than this.
+/// A run lists its directory after this many lookups of missing names.
 const MISSES_MIN: usize = 4;
-const NAMES_MAX: usize = 16 << 10;
+/// Each of those lookups pays for this many names, up to the maximum. A listing that finds more is abandoned.
+const NAMES_PER_MISS: usize = 4 << 10;
+const NAMES_MAX: usize = 256 << 10;
 /// The memory for all runs of an export, and that of one without its names.
 const RUNS_BYTES: u64 = 4 << 20;
 const RUN_BYTES: u64 = 256;
@@ -60,7 +62,8 @@ impl Named<'_> {
 /// This node's consecutive mutations of a directory, between which the source has reported no other change.
 #[derive(Clone, Debug, Default)]
 struct Run {
-    /// The directory's change attribute after the last of them.
+    /// The directory's change attribute before and after the last of them.
+    before: u64,
     change: u64,
     /// Another change came just before the last one, so the next verification would probably fail.
     is_contended: bool,
@@ -78,6 +81,8 @@ struct Run {
 struct Names {
     hashes: Mutex<HashSet<u32>>,
     is_complete: AtomicBool,
+    /// The number of names at which the listing was abandoned, or 0.
+    abandoned_at: AtomicUsize,
 }
 
 #[derive(Clone, Debug)]
@@ -116,7 +121,12 @@ impl Runs {
             hashes.extend(added.map(folded));
             hashes.len() <= 2 * NAMES_MAX
         });
-        self.store(dir, Run { change: change.after, is_contended: !is_only_change, ..run });
+        self.store(dir, Run { before: change.before, change: change.after, is_contended: !is_only_change, ..run });
+    }
+
+    /// See [`CachingVolume::last_mutation`](forebay_vfs::volume::caching::CachingVolume::last_mutation).
+    pub(crate) fn last_mutation(&self, dir: u128) -> Option<(u64, u64)> {
+        self.0.get(&dir).filter(|run| !run.is_contended).map(|run| (run.before, run.change))
     }
 }
 
@@ -188,15 +198,20 @@ impl CachedSource {
         let Some(mut run) = self.runs.0.get(&dir.key()) else { return };
         run.misses += 1;
         let may_list = !self.policy().min_timeout(FileKind::Directory).is_zero() && self.context.may_speculate();
-        if run.misses >= MISSES_MIN && may_list && !self.is_listing_recent(&run) {
+        let limit = (run.misses * NAMES_PER_MISS).min(NAMES_MAX);
+        let may_finish = run.names.iter().any(|names| (1..=limit / 2).contains(&names.abandoned_at.load(Acquire)));
+        if run.misses >= MISSES_MIN && may_list && (may_finish || !self.is_listing_recent(&run)) {
             let names = Arc::<Names>::default();
             (run.names, run.listed) = (Some(names.clone()), Some(Instant::now()));
             let (remote, ctx, id) = (self.context.remote.clone(), speculative(user), dir.id());
             tokio::spawn(async move {
-                let listed = remote.list_names(&ctx, &id, NAMES_MAX).await;
-                if let Some(listed) = listed.ok().filter(|listed| listed.len() < NAMES_MAX) {
-                    names.hashes.lock().extend(listed.iter().map(|name| folded(name)));
-                    names.is_complete.store(true, Release);
+                match remote.list_names(&ctx, &id, limit).await {
+                    Ok(listed) if listed.len() < limit => {
+                        names.hashes.lock().extend(listed.iter().map(|name| folded(name)));
+                        names.is_complete.store(true, Release);
+                    }
+                    Ok(_) => names.abandoned_at.store(limit, Release),
+                    Err(_) => {}
                 }
             });
         }

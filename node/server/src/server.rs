@@ -53,6 +53,7 @@ use crate::{
         lifecycle::Lifecycle,
         mutations::Mutations,
         openings::Openings,
+        provisional_ctimes::ProvisionalCtimes,
         redirect_counts::RedirectCounts,
         released::ReleasedClients,
         sessions::{ChannelLimits, Sessions},
@@ -159,6 +160,7 @@ pub struct Server {
     /// Whether any OPEN has needed a confirmation. Otherwise reads need not look for one.
     pub(crate) confirms_opens: AtomicBool,
     pub(crate) stale_opens: StaleOpens,
+    pub(crate) provisional_ctimes: ProvisionalCtimes,
     pub(crate) memory: Memory,
     /// The queue of new lock waiters.
     pub(crate) lock_waiters: tokio::sync::mpsc::Sender<Waiter>,
@@ -250,6 +252,7 @@ impl Server {
             openings: Openings::default(),
             confirms_opens: AtomicBool::new(false),
             stale_opens: StaleOpens::default(),
+            provisional_ctimes: ProvisionalCtimes::default(),
             memory: Memory::new(options.memory_bytes),
             lock_waiters: lock_notify::start(server.clone()),
             nlm: Default::default(),

@@ -47,6 +47,10 @@ impl CachingVolume for CachedVolume {
         is_uncertain && !self.is_source_down()
     }
 
+    fn last_mutation(&self, dir: &dyn Object) -> Option<(u64, u64)> {
+        self.0.runs.last_mutation(downcast::<CachedFile>(dir).ok()?.key())
+    }
+
     async fn read_at_source(
         &self,
         user: &Credentials,

@@ -200,7 +200,8 @@ pub async fn rename(cx: &mut Context<'_>, args: &RenameArgs) -> Outcome<RenameWc
         }
         Err(status) => (Err(status), WccData::default()),
     };
-    let wcc_data = RenameWcc { from: from.wcc(cx, renamed.ok()).await, to };
+    let is_one_directory = args.from.directory == args.to.directory && renamed.is_ok();
+    let wcc_data = RenameWcc { from: if is_one_directory { to } else { from.wcc(cx, renamed.ok()).await }, to };
     renamed.map(|_| wcc_data).map_err(|status| failed(status, wcc_data))
 }
 

@@ -1,16 +1,20 @@
 //! Helpers for all procedures: filehandle resolution and post-operation attributes.
 
 use forebay_proto::{
-    nfs3::{Failed, Fattr, FileHandle, WccAttr, WccData},
+    nfs3::{self, Failed, Fattr, FileHandle, WccAttr, WccData},
     nfs4::{ChangeInfo, NfsTime, Status},
     xdr::Opaque,
 };
-use forebay_vfs::{FileAttributes, SourceError, Time, volume::MaxAge};
+use forebay_vfs::{
+    FileAttributes, FileKind, SourceError, Time,
+    volume::{MaxAge, caching::Stateless},
+};
 
 use super::convert;
 use crate::{
     files::{ExportObject, Node, attributes},
-    ops::{Context, admission, horizon},
+    ops::{Context, admission, horizon, stateless::nfs3_sender},
+    state::provisional_ctimes::Holder,
 };
 
 /// The object of a handle, which becomes the current one.
@@ -72,9 +76,41 @@ pub async fn attributes_of(cx: &Context<'_>, node: &Node) -> Result<Fattr, Statu
     Ok(convert::fattr(&attrs))
 }
 
-/// Returns optional post-operation attributes, if that needs no waiting.
+/// The caller and the object, if that is a directory for which it may have a provisional ctime.
+fn holder(cx: &Context<'_>, node: &Node) -> Option<Holder> {
+    let Node::File(node) = node else { return None };
+    (node.kind() == FileKind::Directory && nfs3_sender(cx) == Stateless::Nfs3).then(|| (cx.caller.address, node.key()))
+}
+
+/// As [`attributes_of`], for a GETATTR or LOOKUP, with which the client revalidates the object.
+pub(super) async fn revalidated_attributes(cx: &Context<'_>, node: &Node) -> Result<Fattr, Status> {
+    Ok(revalidated(cx, node, attributes_of(cx, node).await?))
+}
+
+fn revalidated(cx: &Context<'_>, node: &Node, attributes: Fattr) -> Fattr {
+    let Some(holder) = holder(cx, node) else { return attributes };
+    Fattr { changed: cx.server.provisional_ctimes.revalidate(holder, attributes.changed, cx.began), ..attributes }
+}
+
+/// Returns optional post-operation attributes, if that needs no waiting and would not end a provisional ctime.
 pub fn cached_attributes(cx: &Context<'_>, node: &Node) -> Option<Fattr> {
-    converted(cx, node, |file| file.attributes_cached(cx.began))
+    let attributes = converted(cx, node, |file| file.attributes_cached(cx.began))?;
+    let is_held = holder(cx, node).is_some_and(|it| cx.server.provisional_ctimes.is_held(it, attributes.changed));
+    (!is_held).then_some(attributes)
+}
+
+/// As [`cached_attributes`], for a directory that was listed after `cookie`.
+pub(super) fn listed_attributes(cx: &Context<'_>, node: &Node, cookie: u64) -> Option<Fattr> {
+    if cookie == 0
+        && let Some((holder, attributes)) = holder(cx, node).zip(last_attributes(node))
+    {
+        cx.server.provisional_ctimes.on_listing(holder, wire(attributes.changed));
+    }
+    cached_attributes(cx, node)
+}
+
+fn wire(time: Time) -> nfs3::NfsTime {
+    convert::time(Some(NfsTime { seconds: time.seconds, nanoseconds: time.nanoseconds }))
 }
 
 /// As [`cached_attributes`], for a READ. They describe its data, and are as fresh.
@@ -119,21 +155,30 @@ impl Before {
         Self { attributes: last_attributes(&node), node }
     }
 
-    /// Returns the WCC data after the mutation. It has pre-operation attributes if the source's change info proves that
-    /// nothing else lies between them and the post-operation attributes. The client then keeps the names that it has cached.
+    /// Returns the WCC data after the mutation, which has failed if there is no `change`. With pre-operation attributes,
+    /// the client keeps the names that it has cached.
     pub(super) async fn wcc(&self, cx: &Context<'_>, change: Option<ChangeInfo>) -> WccData {
         let after = attributes_of(cx, &self.node).await.ok();
-        let wire = |time: Time| convert::time(Some(NfsTime { seconds: time.seconds, nanoseconds: time.nanoseconds }));
-        let proven = || {
-            let (change, before, now) = (change?, self.attributes.as_ref()?, last_attributes(&self.node)?);
-            // These are the source's own values. Change info that is atomic only until the cache says otherwise has others,
-            // and must not count, because no later ctime could tell this client.
-            let is_adjacent = change.atomic && (before.change, now.change) == (change.before, change.after);
-            let attributes =
-                WccAttr { size: before.size, modified: wire(before.modified), changed: wire(before.changed) };
-            (is_adjacent && after?.changed == wire(now.changed)).then_some(attributes)
-        };
-        WccData { before: proven(), after }
+        let adjacent = change.zip(after).and_then(|(change, after)| self.adjacent(cx, change, after));
+        adjacent.unwrap_or_else(|| WccData { before: None, after: after.map(|it| revalidated(cx, &self.node, it)) })
+    }
+
+    /// The WCC data, if the source has shown no other change between the attributes before and `after`.
+    fn adjacent(&self, cx: &Context<'_>, change: ChangeInfo, after: Fattr) -> Option<WccData> {
+        let (before, now) = (self.attributes.as_ref()?, last_attributes(&self.node)?);
+        let (changes, mut ctimes) = ((before.change, now.change), [before.changed, now.changed].map(wire));
+        if after.changed != ctimes[1] {
+            return None;
+        }
+        // Change info that is atomic only until the cache says otherwise has other values than the source's.
+        if !change.atomic || (change.before, change.after) != changes {
+            let Node::File(node) = &self.node else { return None };
+            let last = node.volume().as_cache()?.last_mutation(&*node.file)?;
+            let holder = holder(cx, &self.node).filter(|_| last == changes && change.before != change.after)?;
+            ctimes = cx.server.provisional_ctimes.around(holder, ctimes, cx.began)?;
+        }
+        let before = WccAttr { size: before.size, modified: wire(before.modified), changed: ctimes[0] };
+        Some(WccData { before: Some(before), after: Some(Fattr { changed: ctimes[1], ..after }) })
     }
 }
 

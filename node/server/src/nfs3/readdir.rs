@@ -13,7 +13,7 @@ use forebay_vfs::volume::ListLimits;
 
 use super::{
     convert,
-    object::{attributes_of, cached_attributes, failed, resolve},
+    object::{attributes_of, failed, listed_attributes, resolve},
 };
 use crate::{
     files::{ExportObject, Node},
@@ -95,7 +95,7 @@ async fn dots(cx: &Context<'_>, node: &Node, cookie: u64) -> Result<Vec<Dot>, St
 pub async fn read_dir(cx: &mut Context<'_>, args: &ReadDirArgs) -> Outcome<ReadDirOk, Option<Fattr>> {
     let node = resolve(cx, &args.directory).await.map_err(|status| failed(status, None))?;
     let listed = names(cx, &node, args).await;
-    let directory = cached_attributes(cx, &node);
+    let directory = listed_attributes(cx, &node, args.cookie);
     let Page { entries, eof } = listed.map_err(|status| failed(status, directory))?;
     Ok(ReadDirOk { directory, verifier: VERIFIER, entries: Chain(entries), eof })
 }
@@ -154,7 +154,7 @@ pub(crate) async fn read_dir_plus(
 ) -> Outcome<ReadDirPlusOk, Option<Fattr>> {
     let node = resolve(cx, &args.directory).await.map_err(|status| failed(status, None))?;
     let listed = entries(cx, &node, args).await;
-    let directory = cached_attributes(cx, &node);
+    let directory = listed_attributes(cx, &node, args.cookie);
     let Page { entries, eof } = listed.map_err(|status| failed(status, directory))?;
     Ok(ReadDirPlusOk { directory, verifier: VERIFIER, entries: Chain(entries), eof })
 }

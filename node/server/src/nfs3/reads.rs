@@ -15,6 +15,7 @@ use forebay_vfs::volume::caching::Stateless;
 
 use super::object::{
     attributes_of, cached_attributes, catch_up, check_export, data_attributes, failed, handle, resolve, resolve_for,
+    revalidated_attributes,
 };
 use crate::{
     files::{ExportObject, ExportOptions, Node, Squash, attributes, names::NAME_MAX},
@@ -34,7 +35,7 @@ pub async fn getattr(cx: &mut Context<'_>, file: &FileHandle) -> Outcome<Fattr, 
         if let Node::File(file) = &node {
             ops::stateless::open_by_getattr(cx, file, ops::stateless::nfs3_sender(cx)).await?;
         }
-        attributes_of(cx, &node).await
+        revalidated_attributes(cx, &node).await
     };
     attrs.await.map_err(|status| failed(status, ()))
 }
@@ -84,7 +85,7 @@ async fn find(
     catch_up(cx, true).await?;
     let found = cx.current()?;
     check_export(cx, found)?;
-    Ok((handle(cx, found).await?, attributes_of(cx, found).await.ok()))
+    Ok((handle(cx, found).await?, revalidated_attributes(cx, found).await.ok()))
 }
 
 fn is_mount_root(node: &Node) -> bool {

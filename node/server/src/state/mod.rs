@@ -20,6 +20,7 @@ mod migration;
 pub(crate) mod mutations;
 pub(crate) mod nfs3_locks;
 pub(crate) mod openings;
+pub(crate) mod provisional_ctimes;
 pub(crate) mod recall;
 pub mod recovery;
 pub(crate) mod redirect_counts;

@@ -237,10 +237,28 @@ async fn nfs3_reply_has_pre_operation_attributes_only_if_nothing_else_changed_th
     assert_eq!(created.before.map(|before| before.changed), Some(known.changed));
     lab.files().put("other", "");
     assert_eq!(client.call::<nfs3::Remove>(dir_op(&root, "new")).await.unwrap().before, None);
+}
+
+#[apply(in_virtual_time)]
+async fn nfs3_client_keeps_its_names_across_changes_that_are_not_atomic_until_it_revalidates() {
+    let (lab, running) = start(DEFAULT, RW).await;
     running.upstreams[0].is_not_atomic.store(true, Relaxed);
-    for name in ["one", "two"] {
-        assert_eq!(client.create(&root, name).await.directory.before, None);
+    let (client, root) = version3(&running).await;
+    let ctime = async || client.call::<nfs3::GetAttr>(root.clone()).await.unwrap().changed;
+    let mut known = ctime().await;
+    for name in ["one", "two", "three"] {
+        sleep(A_WHILE).await;
+        let created = client.create(&root, name).await.directory;
+        assert_eq!(created.before.map(|before| before.changed), Some(known), "{name}");
+        known = created.after.unwrap().changed;
+        assert_eq!(client.call::<nfs3::Lookup>(dir_op(&root, name)).await.unwrap().directory, None);
     }
+    let revalidated = ctime().await;
+    assert_ne!(revalidated, known, "another change may have hidden behind those");
+    sleep(A_WHILE).await;
+    assert_eq!(ctime().await, revalidated);
+    lab.files().put("other", "");
+    assert_eq!(client.create(&root, "four").await.directory.before, None);
 }
 
 #[apply(in_virtual_time)]

@@ -27,6 +27,10 @@ pub trait CachingVolume: Send + Sync {
     /// Whether the source counts whole seconds, and may have changed the file again within that of its ctime.
     fn may_hide_write(&self, file: &dyn Object) -> bool;
 
+    /// The source's change attributes before and after this node's last mutation of a directory, if its reply showed no other
+    /// change. Unless that reply was atomic, one may still lie between them.
+    fn last_mutation(&self, dir: &dyn Object) -> Option<(u64, u64)>;
+
     /// Reads from the source as this user, past the cache. Returns the data, and whether it reaches the end of the file.
     async fn read_at_source(
         &self,
