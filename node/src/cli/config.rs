@@ -6,9 +6,7 @@ use std::{
 };
 
 use forebay_commands::output::write;
-use forebay_config::{
-    ExportSettings, Options, Refused, Settings, SourceConfig, all_with_defaults, check, encryption, import, text,
-};
+use forebay_config::{ExportSettings, Options, Refused, Settings, SourceConfig, check, encryption, import, text};
 use forebay_exports::probe::Probe;
 use forebay_telemetry::text::escape;
 use forebay_vfs::Credentials;
@@ -91,8 +89,9 @@ fn check(options: &Options, offline: bool) -> anyhow::Result<()> {
         Err(Refused { errors, settings: Some(config) }) => (*config, errors),
         Err(refused) => return Err(refused.into()),
     };
-    let meant = all_with_defaults(&config.exports);
-    refusals.extend(config.exports.iter().filter_map(|export| Some(export.with_defaults().err()?.0)));
+    let mut with_defaults =
+        |export: &ExportSettings| export.with_defaults().map_err(|error| refusals.push(error.0)).ok();
+    let meant: Vec<_> = config.exports.iter().map(|it| with_defaults(it).unwrap_or_else(|| it.clone())).collect();
     check::cautions(&config).for_each(|caution| eprintln!("warning: {}", escape(&caution)));
     let mut errors = [check::warnings(&config), refusals].concat();
     // A node starts with an expired certificate, and without optional TLS.
@@ -102,11 +101,8 @@ fn check(options: &Options, offline: bool) -> anyhow::Result<()> {
         write(stdout(), format_args!("{key:<23} {}\n", escape(&value)));
     }
     let runtime = forebay_commands::runtime(false)?;
-    let checks = meant
-        .as_ref()
-        .unwrap_or(&config.exports)
-        .iter()
-        .map(async |export| (export, if offline { None } else { Some(try_source(export, &config).await) }));
+    let checks =
+        meant.iter().map(async |export| (export, if offline { None } else { Some(try_source(export, &config).await) }));
     runtime.block_on(stream::iter(checks).buffered(CONCURRENT_CHECKS).for_each(|(export, outcome)| {
         let line = [&export.url].into_iter().chain(&export.given).cloned().collect::<Vec<_>>().join(",");
         let verdict = outcome.as_ref().map_or("", |outcome| if outcome.is_ok() { "  works" } else { "  FAILS" });
