@@ -15,6 +15,7 @@ rpcbind
 exportfs -o rw,no_root_squash,no_subtree_check,insecure,fsid=0 '*:/mnt/export'
 rpc.mountd -p "$MOUNT_PORT"
 echo 1048576 >/proc/fs/nfsd/max_block_size
-rpc.nfsd -N 4 -V 3 64 || exit 1
+rpc.nfsd -V 3 -V 4.2 64 || exit 1
+echo Y >/proc/fs/nfsd/v4_end_grace
 echo "MARK serving"
 await never

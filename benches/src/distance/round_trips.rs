@@ -3,6 +3,7 @@
 //! The link counts the round trips, so the figures hardly depend on the machine or the build.
 
 use std::{
+    fs::File,
     os::unix::fs::{lchown, symlink},
     path::{Path, PathBuf},
     time::Duration,
@@ -16,7 +17,7 @@ use serde::Serialize;
 use super::{
     LINK_RATE,
     jobs::{self, Outcome, Program},
-    route::{Lab, Route, Setup},
+    route::{KNFSD_OPTIONS, Lab, Route, Setup},
 };
 use crate::{
     process::Scratch,
@@ -26,6 +27,8 @@ use crate::{
 /// The files of a job, and the reads of 4 KiB of one that scatters them.
 const FILES: usize = 100;
 const READS: u64 = 300;
+/// The other files beside those of `crowded`. A node does not list so many names at once.
+const CROWD: usize = 20_000;
 /// A job may take this multiple of the round trips of a direct mount, or of a stricter policy.
 const RATIO_MAX: f64 = 1.1;
 /// Near the source, a job may fetch three times the blocks that it touches, plus 25 MB.
@@ -39,6 +42,8 @@ const SETTLE: Duration = Duration::from_millis(2_500);
 enum Job {
     Remove,
     Rename,
+    /// As `rename`, among 20,000 other files
+    Crowded,
     Copy,
     /// `cp -a`
     Archive,
@@ -51,6 +56,18 @@ enum Job {
     Read,
     /// The files of `read`, on a new mount
     Reread,
+    /// Ten files that are fetched with their attributes
+    Read250k,
+    /// Ten that are too large for that
+    Read270k,
+    /// A file that can count as wholly cached
+    Read60m,
+    /// One that cannot
+    Read70m,
+    /// Write a file and read it back. Its data is carried across the WRITEs
+    Write15m,
+    /// The same with one that is too large for that
+    Write17m,
     Scatter100m,
     Scatter300m,
     Scatter10g,
@@ -65,17 +82,30 @@ impl Program for Job {
 }
 
 impl Job {
-    fn image_bytes(self) -> Option<u64> {
+    /// The number and the size of the sparse files that it reads.
+    fn images(self) -> Option<(usize, u64)> {
         match self {
-            Self::Scatter100m => Some(100_000_000),
-            Self::Scatter300m => Some(300_000_000),
-            Self::Scatter10g => Some(10_000_000_000),
+            Self::Read250k => Some((10, 250_000)),
+            Self::Read270k => Some((10, 270_000)),
+            Self::Read60m => Some((1, 60_000_000)),
+            Self::Read70m => Some((1, 70_000_000)),
+            Self::Scatter100m => Some((1, 100_000_000)),
+            Self::Scatter300m => Some((1, 300_000_000)),
+            Self::Scatter10g => Some((1, 10_000_000_000)),
             _ => None,
         }
     }
 
+    fn scatters(self) -> bool {
+        matches!(self, Self::Scatter100m | Self::Scatter300m | Self::Scatter10g)
+    }
+
+    fn begins_empty(self) -> bool {
+        matches!(self, Self::Copy | Self::Archive | Self::Unpack | Self::Write15m | Self::Write17m)
+    }
+
     fn writes(self) -> bool {
-        matches!(self, Self::Remove | Self::Rename | Self::Copy | Self::Archive | Self::Unpack | Self::Create)
+        self.begins_empty() || matches!(self, Self::Remove | Self::Rename | Self::Crowded | Self::Create)
     }
 
     /// Makes the directory in which a user runs the job.
@@ -83,10 +113,13 @@ impl Job {
         let home = tree.join(format!("job={}/{user}", self.name()));
         let mut made = vec![home.clone()];
         std::fs::create_dir_all(&home)?;
-        if let Some(bytes) = self.image_bytes() {
-            std::fs::File::create(home.join("image"))?.set_len(bytes)?;
-        } else if !matches!(self, Self::Copy | Self::Archive | Self::Unpack) {
+        if let Some((count, bytes)) = self.images() {
+            (0..count).try_for_each(|number| File::create(home.join(format!("image{number}")))?.set_len(bytes))?;
+        } else if !self.begins_empty() {
             std::fs::create_dir(home.join("files"))?;
+            if self == Self::Crowded {
+                (0..CROWD).try_for_each(|number| File::create(home.join(format!("files/other{number}"))).map(drop))?;
+            }
             made.push(home.join("files"));
             for path in (1..=FILES).map(|name| home.join(format!("files/{name}"))) {
                 if self == Self::Links { symlink("target", &path) } else { std::fs::write(&path, "data") }?;
@@ -105,6 +138,17 @@ enum Policy {
     CloseToOpen,
     OneSecond,
     ReadMostly,
+}
+
+impl Policy {
+    /// The options with which knfsd comes nearest to this guarantee. It never revalidates for a client's open.
+    fn knfsd_options(self) -> &'static str {
+        match self {
+            Self::Strict | Self::CloseToOpen => "noatime,hard,fsc,actimeo=0,nconnect=16",
+            Self::OneSecond => "noatime,hard,fsc,actimeo=1,nconnect=16",
+            Self::ReadMostly => KNFSD_OPTIONS,
+        }
+    }
 }
 
 fn name_of(value: &impl ValueEnum) -> String {
@@ -139,7 +183,7 @@ pub struct Options {
     out: PathBuf,
 }
 
-/// How a client reaches the source. Only Forebay has a policy.
+/// How a client reaches the source. A direct mount has no policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 struct Way {
     version: u8,
@@ -171,7 +215,8 @@ pub fn run(options: &Options) -> Result<()> {
     let jobs: Vec<_> = all.iter().copied().filter(|job| !(options.read_only && job.writes())).collect();
     let (ways, tree) = (ways(options), Scratch::new(Path::new("/dev/shm"))?);
     for user in (jobs::USER..).take(ways.len()) {
-        Job::value_variants().iter().try_for_each(|job| job.prepare(tree.path(), user))?;
+        let is_used = |job: &&Job| jobs.contains(job) || **job == Job::Read;
+        Job::value_variants().iter().filter(is_used).try_for_each(|job| job.prepare(tree.path(), user))?;
     }
     std::thread::sleep(SETTLE);
     let (lab, round_trip, mut samples) = (Lab::enter(tree.path())?, Duration::from_millis(options.delay), Vec::new());
@@ -181,6 +226,7 @@ pub fn run(options: &Options) -> Result<()> {
         let policy = way.policy.map(|policy| format!(",policy={}", name_of(&policy))).unwrap_or_default();
         let setup = Setup {
             export_options: policy + if options.read_only { ",ro" } else { "" },
+            knfsd_options: way.policy.map_or(KNFSD_OPTIONS, Policy::knfsd_options),
             nfs3_client: way.version == 3,
             nfs3_source: options.nfs3_source,
             keeps_store: false,
@@ -199,12 +245,8 @@ fn ways(options: &Options) -> Vec<Way> {
     let mut ways = Vec::new();
     for &version in &options.versions {
         ways.push(Way { version, route: Route::Direct, policy: None });
-        for &route in &options.through {
-            if route.is_forebay() {
-                ways.extend(options.policies.iter().map(|policy| Way { version, route, policy: Some(*policy) }));
-            } else if route == Route::Knfsd && version == 3 {
-                ways.push(Way { version, route, policy: None });
-            }
+        for &route in options.through.iter().filter(|route| **route != Route::Direct) {
+            ways.extend(options.policies.iter().map(|policy| Way { version, route, policy: Some(*policy) }));
         }
     }
     ways
@@ -225,12 +267,12 @@ fn worst(what: &str, samples: &[Sample], is_compared: impl Fn(Way, Way) -> bool)
 fn report(samples: &[Sample], jobs: &[Job], options: &Options) -> Result<Part> {
     let mut part = Part::new("round-trips", "Round trips of short jobs", false);
     part.targets.extend(worst("a direct mount", samples, |one, other| {
-        one.policy >= Some(Policy::CloseToOpen) && other.route == Route::Direct
+        one.route.is_forebay() && one.policy >= Some(Policy::CloseToOpen) && other.route == Route::Direct
     }));
     part.targets.extend(worst("a stricter policy", samples, |one, other| {
-        one.route == other.route && other.policy < one.policy
+        one.route.is_forebay() && one.route == other.route && other.policy < one.policy
     }));
-    let scattered = samples.iter().filter(|it| it.way.policy.is_some() && it.job.image_bytes().is_some());
+    let scattered = samples.iter().filter(|it| it.way.route.is_forebay() && it.job.scatters());
     if let Some(bytes) = scattered.map(|it| it.outcome.traffic.bytes).max().filter(|_| options.delay < NEAR_MS) {
         let what = format!("scattered reads fetch at most {} MB", SCATTERED_BYTES_MAX / 1_000_000);
         part.targets.push(Target::new(&what, format!("{} MB", bytes / 1_000_000), bytes <= SCATTERED_BYTES_MAX));
@@ -252,7 +294,8 @@ fn report(samples: &[Sample], jobs: &[Job], options: &Options) -> Result<Part> {
     part.how.push(format!(
         "A user-mode Linux 6.1 client runs each job on a new mount, with {FILES} files or {READS} reads of 4 KiB. The source \
          is NFS-Ganesha, {} ms away. Round trips are the time in which a call was less than one round trip old, divided by \
-         that round trip, so concurrent calls count once and guesses count too. Each figure is of one run.",
+         that round trip, so concurrent calls count once and guesses count too. knfsd has \
+         `actimeo=0` beside `strict` and `close-to-open`, 1 beside `one-second` and 600 beside `read-mostly`. Each figure is of one run.",
         options.delay
     ));
     part.figures = serde_json::to_value(samples)?;

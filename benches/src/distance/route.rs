@@ -37,7 +37,7 @@ pub(super) enum Pass {
     OtherUser,
 }
 
-/// How knfsd mounts the source.
+/// How knfsd mounts the source, with the timeouts that its users choose.
 pub(super) const KNFSD_OPTIONS: &str = "noatime,nocto,async,hard,fsc,actimeo=600,nconnect=16";
 /// The MOUNT port of the source and of knfsd.
 const MOUNT_PORT: u16 = 11_048;
@@ -99,11 +99,13 @@ impl Route {
     }
 }
 
-/// The settings of a route. knfsd's clients always use NFSv3.
+/// The settings of a route.
 #[derive(Debug)]
 pub(super) struct Setup {
     /// Each after a comma.
     pub(super) export_options: String,
+    /// How knfsd mounts the source.
+    pub(super) knfsd_options: &'static str,
     pub(super) nfs3_client: bool,
     pub(super) nfs3_source: bool,
     /// A single node has a store that outlasts its restarts.
@@ -213,12 +215,14 @@ impl Lab {
         }
         if route == Route::Knfsd {
             let source = at(link.port(), "3", MOUNT_PORT);
-            let guest =
-                source.guest(include_str!("guest-knfsd.sh")).variable("OPTIONS", format!("{KNFSD_OPTIONS},timeo=600"));
+            let guest = source
+                .guest(include_str!("guest-knfsd.sh"))
+                .variable("OPTIONS", format!("{},timeo=600", setup.knfsd_options));
             let mut guest =
                 guest.kernel(Kernel::UserMode).memory_mb(3_000).limit(Duration::from_secs(120)).boot(&self.net)?;
             guest.wait_for("MARK serving").context("knfsd needs nfs-kernel-server, cachefilesd and e2fsprogs")?;
-            let mount = Mount { server: guest.address(), export: "/mnt/export", ..at(2049, "3", MOUNT_PORT) };
+            let export = if setup.nfs3_client { "/mnt/export" } else { "/" };
+            let mount = Mount { server: guest.address(), export, ..at(2049, version, MOUNT_PORT) };
             return Ok(Cache { mount, nodes: Vec::new(), _disk: None, _knfsd: Some(guest) });
         }
         let mut export = String::from(route.export_options());

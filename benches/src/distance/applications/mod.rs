@@ -158,6 +158,7 @@ fn measure(
 ) -> Result<()> {
     let setup = Setup {
         export_options: String::new(),
+        knfsd_options: super::route::KNFSD_OPTIONS,
         nfs3_client: mount.1 == 3,
         nfs3_source: false,
         keeps_store: false,
