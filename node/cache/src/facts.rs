@@ -1,7 +1,7 @@
 //! What neither the attributes nor the chunks of an object contain: its link target, ACL, extended attributes and holes.
 //!
 //! A fact lasts as long as the access masks of its object. "None" and "unsupported" are cached like values. An ACL or an
-//! extended attribute is served only to a user who has read it at the source.
+//! extended attribute is served only to a user who has read it at the source. A link target may come from its file owner.
 
 use std::{
     sync::{
@@ -23,6 +23,7 @@ use crate::{
     attributes::AttributeCache,
     context::{Context, Fact, Miss},
     file::{CoarseTime, FileState, digest},
+    policy::version_of,
     prefetch::ledger::Item,
 };
 
@@ -191,12 +192,19 @@ impl Facts {
 
     async fn request(&self, ctx: &RequestContext, file: &CachedFile, fact: &Fact) -> Outcome {
         let stamp = self.attributes.stamp_request();
-        let (id, version) = {
+        let (id, version, of_link) = {
             let mut state = file.state();
-            (state.facts_id_or(self.attributes.next_nonce()), fact.version(&state))
+            let of_link = (*fact == Fact::Link).then(|| version_of(&state.attributes));
+            (state.facts_id_or(self.attributes.next_nonce()), fact.version(&state), of_link)
         };
-        let query = fact.query(file.id());
-        let answer = self.context.remote.query(ctx, &query);
+        let answer = async {
+            if let Some(version) = of_link
+                && let Some(target) = self.context.ownership.link_target(file.cluster_key(), version).await
+            {
+                return Ok(Answer::Bytes(target));
+            }
+            self.context.remote.query(ctx, &fact.query(file.id())).await
+        };
         let outcome = match fact {
             Fact::Seek(..) => {
                 let (answer, confirmed) = tokio::join!(answer, self.confirm_version(&ctx.user, file));

@@ -161,6 +161,11 @@ pub(crate) trait Ownership: Send + Sync {
         None
     }
 
+    /// The target of this version of a symbolic link, from the cache of its file owner if that is another node.
+    async fn link_target(&self, _link: FileKey, _version: u64) -> Option<Bytes> {
+        None
+    }
+
     async fn expire_peers(&self, scopes: &[Expiry]);
 
     async fn announce_inheritances(&self, _confirmed: &[Inheritance]) {}

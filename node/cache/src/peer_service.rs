@@ -45,8 +45,10 @@ use parking_lot::RwLock;
 
 use crate::{
     CHUNK, CachedFile, CachedSource,
+    context::Fact,
     data::{PART_MAX, is_divisible},
     directory::{CachedName, FetchedPage},
+    facts::Value,
     file::{FileState, MutationOutcome, digest},
     for_client,
     freshness::Operation,
@@ -537,6 +539,14 @@ impl ExportCache for CachedSource {
         self.inheritances.inherit(inheritance);
     }
 
+    fn link_target(&self, link: FileKey) -> Option<Bytes> {
+        let link = self.attributes.table.get(link.to_u128())?;
+        match self.facts.cached(&Credentials::root(), &link, &Fact::Link)? {
+            Ok(Value::Bytes(target)) => Some(target),
+            _ => None,
+        }
+    }
+
     fn names(&self, dir: &ObjectId, names: &[Bytes]) -> Vec<NameResolution> {
         let dir = self.attributes.table.get(self.attributes.key_of(dir));
         let resolve = |name: &Bytes| match dir.as_ref().map(|dir| self.directories.cached_name(dir, name)) {
@@ -708,7 +718,7 @@ impl ChunkProvider for ChunkService {
         });
         let count = move |provided: &Provided| {
             if let (Some(source), Provided::Data { bytes, .. }) = (source, provided) {
-                source.data.count_sent(crate::data::Origin::Peer, bytes.len() as u64);
+                source.data.count_sent(key.file, crate::data::Origin::Peer, bytes.len() as u64);
             }
         };
         provided.inspect(count).boxed()

@@ -71,11 +71,11 @@ impl CachedSource {
     ) -> Result<(DirectoryChange, Option<SillyRename>), SourceError> {
         let (dir, silly_name) = (from.dir, self.silly_name());
         if let Some(root) = self.silly_rename_dir(user, dir, from.object.as_deref()).await
-            && let Ok((change, _, _)) = self.rename_named(user, from, &self.named(&root, &silly_name), false).await
+            && let Ok((change, _, _)) = self.rename(user, from, &self.named(&root, &silly_name), false).await
         {
             return Ok((change, Some(self.silly_guard(&root, silly_name, user))));
         }
-        let (change, _, _) = self.rename_named(user, from, &self.named(dir, &silly_name), false).await?;
+        let (change, _, _) = self.rename(user, from, &self.named(dir, &silly_name), false).await?;
         Ok((change, Some(self.silly_guard(dir, silly_name, user))))
     }
 

@@ -104,6 +104,11 @@ impl CachedVolume {
         self.0.needs_of(Operation::Attributes(self.0.client))
     }
 
+    #[inline]
+    fn access_needs(&self) -> Needs {
+        self.stat_needs() | Needs::ACCESS
+    }
+
     fn open_needs(&self) -> Needs {
         if self.0.policy().checks_opens { Needs::ACCESS | Needs::DATA | Needs::CHECK } else { Needs::OPEN }
     }
@@ -363,11 +368,11 @@ impl Volume for CachedVolume {
     }
 
     fn access_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<AccessMask>> {
-        self.hit(Some(user), object, Needs::METADATA, |file| self.0.access_now(user, file))
+        self.hit(Some(user), object, self.access_needs(), |file| self.0.access_now(user, file))
     }
 
     fn look_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<AccessAndAttributes>> {
-        self.hit(Some(user), object, Needs::METADATA, |file| {
+        self.hit(Some(user), object, self.access_needs(), |file| {
             self.0.attributes.access_and_attributes_now(user, file, self.0.client)
         })
     }
@@ -378,7 +383,7 @@ impl Volume for CachedVolume {
 
     async fn access(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<AccessMask> {
         let file = downcast_arc(object)?;
-        let access = self.demand(user, &file, Needs::METADATA, pin!(self.0.access(user, &file))).await;
+        let access = self.demand(user, &file, self.access_needs(), pin!(self.0.access(user, &file))).await;
         self.or_stored(access, || self.0.names.access(user, &file)).await
     }
 
@@ -620,7 +625,7 @@ impl Volume for CachedVolume {
         let (source, target) = (downcast_arc(from.directory)?, downcast_arc(to.directory)?);
         let (from, to) = (self.named(user, &source, from).await?, self.named(user, &target, to).await?);
         let plan = self.plan_unlink(user, &to, needs_pin).await;
-        let renamed = self.unlink(user, &to, || self.0.rename_named(user, &from, &to, plan.is_silly_rename())).await;
+        let renamed = self.unlink(user, &to, || self.0.rename(user, &from, &to, plan.is_silly_rename())).await;
         let changed = [Some(&*source), Some(&*target), from.object.as_deref(), to.object.as_deref()];
         self.record_mutation(renamed.as_ref().err(), changed).await;
         let (from, to, silly) = renamed?;

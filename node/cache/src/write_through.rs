@@ -415,21 +415,8 @@ impl CachedSource {
         }
     }
 
-    /// Renames an object. `silly_rename` is the file being replaced, if it needs a silly-rename link first.
-    pub async fn rename(
-        self: &Arc<Self>,
-        user: &Credentials,
-        (from, old): (&Arc<CachedFile>, &[u8]),
-        (to, new): (&Arc<CachedFile>, &[u8]),
-        silly_rename: Option<&Arc<CachedFile>>,
-    ) -> Result<(DirectoryChange, DirectoryChange, Option<SillyRename>), SourceError> {
-        let mut target = self.named(to, new);
-        target.object = silly_rename.cloned().or(target.object);
-        self.rename_named(user, &self.named(from, old), &target, silly_rename.is_some()).await
-    }
-
-    /// As [`CachedSource::rename`], for names that are resolved.
-    pub(crate) async fn rename_named(
+    /// Renames an object. With `silly_rename`, the file that it replaces gets a silly-rename link first.
+    pub(crate) async fn rename(
         self: &Arc<Self>,
         user: &Credentials,
         source: &Named<'_>,

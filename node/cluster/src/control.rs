@@ -58,6 +58,8 @@ pub enum Topic {
     Transfers = 20,
     /// Requests to the keeper of source locks.
     SourceLocks = 21,
+    /// The targets of symbolic links that a node has cached.
+    Links = 22,
 }
 
 /// Why a call returned no response.

@@ -102,6 +102,9 @@ pub trait ExportCache: Send + Sync {
     /// The file owner has confirmed that two versions have the same data.
     fn inherit(&self, _inheritance: Inheritance) {}
 
+    /// The target of a symbolic link, if it is cached.
+    fn link_target(&self, link: FileKey) -> Option<Bytes>;
+
     /// Resolves names in a directory from the cache.
     fn names(&self, dir: &ObjectId, names: &[Bytes]) -> Vec<NameResolution>;
 
@@ -228,6 +231,7 @@ impl Coherence {
         cluster.register(Topic::Invalidation, coherence.invalidation_handler());
         cluster.register(Topic::Expiry, coherence.expiry_handler());
         cluster.register(Topic::Inheritance, coherence.inheritance_handler());
+        cluster.register(Topic::Links, coherence.links_handler());
         // Last, because 0.3.0 takes a node that serves only this topic for one without the others.
         cluster.register(Topic::Files, Arc::new(FilesHandler(coherence.clone())));
         let (runner, guard) = (coherence.clone(), CloseOnDrop(coherence.clone()));

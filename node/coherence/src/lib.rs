@@ -23,6 +23,7 @@ mod inheritance;
 pub mod intent;
 mod invalidation;
 mod last_change;
+mod links;
 pub mod messages;
 mod owner;
 mod ownership;

@@ -23,6 +23,11 @@ pub fn claim_shard() {
     }
 }
 
+/// Whether the calling thread has called [`claim_shard`].
+pub(crate) fn is_worker() -> bool {
+    CLAIM.get() != UNCLAIMED
+}
+
 /// The calling thread's shard of some counters, which nothing else may write.
 #[derive(Debug)]
 pub struct Adder<'a, T> {

@@ -1,10 +1,12 @@
-//! Counters and locks for the hit path. Each has several shards on separate cache lines, and a thread writes only its own.
+//! Counters, locks and timers for the path of a call. Each has shards on separate cache lines, by thread or by file.
 //!
 //! See `docs/decisions/0054-the-hit-path.md`.
 
 mod adder;
 mod read_mostly;
+mod sharded;
 mod sum;
+pub mod time;
 
 use std::sync::{
     LazyLock,
@@ -14,6 +16,7 @@ use std::sync::{
 pub use self::{
     adder::{Adder, claim_shard},
     read_mostly::{ReadGuard, ReadMostly, WriteGuard},
+    sharded::Sharded,
     sum::Sum,
 };
 

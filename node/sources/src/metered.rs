@@ -12,6 +12,7 @@ use std::{
 };
 
 use async_trait::async_trait;
+use forebay_percore::ReadMostly;
 use forebay_telemetry::metrics::Count;
 use forebay_vfs::{
     Credentials, ObjectId, SourceError,
@@ -21,7 +22,7 @@ use forebay_vfs::{
     shared_calls::SharedCalls,
 };
 use metrics::{Counter, Gauge, counter, gauge};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 
 use super::budget::{Budget, BudgetMode, BudgetShare, Charge, Metered, Outlook, Verdict};
 
@@ -30,7 +31,7 @@ type Result<T> = std::result::Result<T, SourceError>;
 /// A source with a budget.
 pub struct MeteredSource {
     /// `None` once it is closed.
-    connection: RwLock<Option<Arc<Connection>>>,
+    connection: ReadMostly<Option<Arc<Connection>>>,
     retired: Mutex<Vec<Arc<Connection>>>,
     /// Connects to the target of a referral. Without it, a source whose path leads through one is unusable.
     redirect: Option<Redirect>,
@@ -130,7 +131,7 @@ impl MeteredSource {
     /// `source` is the label for metrics.
     pub fn new(inner: Arc<dyn RemoteSource>, budget: Budget, source: &str, redirect: Option<Redirect>) -> Arc<Self> {
         let metrics = BudgetMetrics::new(source);
-        let (connection, retired) = (RwLock::new(Some(Connection::new(inner))), Mutex::default());
+        let (connection, retired) = (ReadMostly::new(Some(Connection::new(inner))), Mutex::default());
         Arc::new(Self {
             connection,
             retired,
@@ -201,6 +202,11 @@ impl MeteredSource {
     /// The current connection, or `Stale` if the source is closed.
     fn inner(&self) -> Result<Arc<Connection>> {
         self.connection.read().clone().ok_or(SourceError::Stale)
+    }
+
+    /// Asks the current connection, without taking a reference to it.
+    fn ask<T>(&self, question: impl FnOnce(&Connection) -> T) -> Option<T> {
+        self.connection.read().as_deref().map(question)
     }
 
     fn now(&self) -> f64 {
@@ -328,7 +334,7 @@ fn reads(bytes: u64, count: u32) -> Charge {
 #[async_trait]
 impl RemoteSource for MeteredSource {
     fn health(&self) -> Health {
-        self.inner().map_or(Health::Down, |inner| inner.health())
+        self.ask(|inner| inner.health()).unwrap_or(Health::Down)
     }
 
     async fn answers(&self, insists: bool) -> Option<bool> {
@@ -336,7 +342,7 @@ impl RemoteSource for MeteredSource {
     }
 
     fn load(&self) -> SourceLoad {
-        let mut load = self.inner().map(|inner| inner.load()).unwrap_or_default();
+        let mut load = self.ask(|inner| inner.load()).unwrap_or_default();
         load.is_congested |= self.health() == Health::Down;
         load.is_metered = self.budget.lock().mode() != BudgetMode::None;
         load
@@ -347,7 +353,7 @@ impl RemoteSource for MeteredSource {
     }
 
     fn has_xattrs(&self) -> bool {
-        self.inner().is_ok_and(|inner| inner.has_xattrs())
+        self.ask(|inner| inner.has_xattrs()) == Some(true)
     }
 
     async fn query(&self, by: &RequestContext, query: &Query) -> Result<Answer> {
@@ -357,7 +363,9 @@ impl RemoteSource for MeteredSource {
             // The cache shares its fetches itself.
             Query::Read { is_fetch: true, .. } => self.metered_query(by, query).await,
             // A budget would be charged for each of the requests that share a call.
-            _ if self.inner()?.packs(query) && self.budget.lock().mode() == BudgetMode::None => {
+            _ if self.ask(|inner| inner.packs(query)) == Some(true)
+                && self.budget.lock().mode() == BudgetMode::None =>
+            {
                 self.metered_query(by, query).await
             }
             _ => {
@@ -381,7 +389,7 @@ impl RemoteSource for MeteredSource {
     }
 
     fn acl_model(&self) -> Option<AclModel> {
-        self.inner().ok()?.acl_model()
+        self.ask(|inner| inner.acl_model())?
     }
 
     async fn determine_acl_model(&self) -> Result<Option<AclModel>> {
@@ -406,7 +414,7 @@ impl RemoteSource for MeteredSource {
     }
 
     fn is_short_of_opens(&self) -> bool {
-        self.inner().is_ok_and(|inner| inner.is_short_of_opens())
+        self.ask(|inner| inner.is_short_of_opens()) == Some(true)
     }
 
     fn before_unlink(&self, file: &ObjectId) {

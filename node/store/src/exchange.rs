@@ -5,6 +5,7 @@ use bytes::Bytes;
 use crate::{
     CHUNK_MAX, Cache, ChunkKey, Placement,
     claim::{Claim, StoredChunk},
+    hole, parts,
     store::index::{COUNT_MAX, HALF_LIFE},
 };
 
@@ -105,7 +106,8 @@ impl Cache {
             store.renew_claim(&key, claim);
             return false;
         }
-        self.stores.home(&key).is_some_and(|store| store.uses_for(claim).is_some())
+        // Release 0.3.0 takes the record of a hole for a part without blocks.
+        !parts::locate(key.index).1.is_empty() && self.stores.home(&key).is_some_and(|it| it.uses_for(claim).is_some())
     }
 
     /// Writes a chunk that [`Cache::wants`] to a store, and not to RAM. Of the file's other versions it replaces only
@@ -116,7 +118,7 @@ impl Cache {
             && let Some(uses) = store.uses_for(claim)
         {
             // A chunk beyond the pin limit is reported when its file is pinned again.
-            let _ = store.insert_as(key, bytes, placement, Some(uses)).await;
+            let _ = store.insert_as(key, hole::compact(&key, bytes), placement, Some(uses)).await;
         }
     }
 }

@@ -8,9 +8,8 @@
 //! * While the device is healthy no queued write is dropped. [`Cache::insert`] waits when the queue is full.
 //! * The RAM tier stays within its capacity. The write queues and the unread chunks have separate bounds.
 //!
-//! Device reads run on blocking threads, at most [`CONCURRENT_READS_MAX`] at a time for each store. With O_DIRECT a
-//! read is one blocking system call, so threads are cheap, and the thread handoff is negligible for a chunk. A single
-//! thread appends to each log.
+//! Device reads run on threads of the calling worker. With O_DIRECT a read is one blocking system call,
+//! so threads are cheap, and the thread handoff is negligible for a chunk. A single thread appends to each log.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -27,6 +26,7 @@ mod claim;
 mod epochs;
 mod exchange;
 mod fetch_memory;
+mod hole;
 mod inherited;
 pub mod key;
 pub mod metrics;
@@ -61,8 +61,6 @@ pub use store::{
 };
 use stores::{Common, Stores};
 
-/// Maximum concurrent device reads. Further reads wait, since a deeper queue would not be faster.
-pub(crate) const CONCURRENT_READS_MAX: usize = 64;
 /// Default size of the write queue in bytes.
 pub const QUEUE_BYTES: u64 = 64 << 20;
 /// The devices divide the write queue, but none gets less than this.
@@ -392,14 +390,15 @@ impl Cache {
         self.stores.running().all(|store| store.has_spare_room())
     }
 
-    /// Caches a fetched chunk, as far as its reason justifies. Only [`Fill::Warm`] waits long for a device.
+    /// Caches a fetched chunk, as far as its reason justifies. Only [`Fill::Warm`] waits long for a device, and
+    /// stores zeros as a hole.
     ///
     /// The key must not have been used for different content.
     pub async fn admit(&self, key: ChunkKey, bytes: Bytes, placement: Placement, fill: Fill) {
         let key = self.inherited.key(&key);
         if fill == Fill::Warm {
             // A chunk beyond the pin limit is reported when its file is pinned again.
-            let _ = self.insert(key, bytes, placement).await;
+            let _ = self.insert(key, hole::compact(&key, bytes), placement).await;
             return;
         }
         let home = (placement.durable && bytes.len() <= CHUNK_MAX).then(|| self.stores.home(&key)).flatten();
@@ -429,7 +428,7 @@ impl Cache {
         if placement.durable && bytes.len() <= CHUNK_MAX {
             self.stores.all().await;
             if let Some(store) = self.stores.home(&key) {
-                self.record_request(&key, bytes.len());
+                self.record_request(&key, hole::stored_length(&bytes) as usize);
                 return store.insert(key, bytes, placement).await;
             }
         }
@@ -556,7 +555,7 @@ impl Cache {
             && let Some(bytes) = self.ram.peek(&key)
         {
             // A chunk beyond the pin limit is reported when its file is pinned again.
-            let _ = self.insert(key, bytes, placement).await;
+            let _ = self.insert(key, hole::compact(&key, bytes), placement).await;
         }
     }
 

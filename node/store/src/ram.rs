@@ -1,6 +1,6 @@
 //! The RAM tier: a weighted cache of chunks, and a list of the cached chunks of each file. It performs no I/O.
 //!
-//! The sum of [`weight_of`] over all entries never exceeds the capacity. Unread chunks have a budget beside it.
+//! The sum of [`weight`] over all entries never exceeds the capacity. Unread chunks have a budget beside it.
 
 use std::{
     collections::HashMap,
@@ -18,11 +18,11 @@ use tokio::sync::Semaphore;
 
 use super::{
     epochs::{Epochs, REUSE_AFTER},
+    hole::is_hole,
     key::{ChunkKey, Fill, Placement, ResidentChunk},
     unread::{Filter, Unread},
+    weight::weight,
 };
-
-pub(crate) use super::weight::weight_of;
 
 /// Minimum shard size. A shard must hold many 1 MiB chunks, or eviction would be close to random.
 const SHARD_MIN: u64 = 256 << 20;
@@ -81,7 +81,7 @@ struct Weight;
 
 impl Weighter<ChunkKey, Entry> for Weight {
     fn weight(&self, _: &ChunkKey, entry: &Entry) -> u64 {
-        weight_of(entry.bytes.len() as u64)
+        weight(&entry.bytes)
     }
 }
 
@@ -141,7 +141,7 @@ impl std::fmt::Debug for Ram {
 }
 
 pub(crate) fn gains_from_freezing(bytes: &[u8]) -> bool {
-    bytes.len() >= ZERO_COPY_MIN && !is_frozen(bytes)
+    bytes.len() >= ZERO_COPY_MIN && !is_frozen(bytes) && !is_hole(bytes)
 }
 
 impl Ram {
@@ -361,7 +361,7 @@ impl Ram {
         bytes: Bytes,
         (expires, is_unread): (Option<u64>, bool),
     ) -> Evicted {
-        let (sent, weight) = (gains_from_freezing(&bytes).then(Arc::default), weight_of(bytes.len() as u64));
+        let (sent, weight) = (gains_from_freezing(&bytes).then(Arc::default), weight(&bytes));
         let (epoch, reread_at) = (self.epochs.now(), (self.clock)() + REREAD_AFTER_SECONDS);
         let entry = Entry { bytes, expires: expiry(expires), sent, epoch, rereads: REREADS, reread_at, is_unread };
         let evicted = Evicted(self.cache.insert_with_lifecycle(key, entry));
@@ -406,7 +406,7 @@ impl Ram {
         let Some((_, entry)) = self.cache.remove(key) else { return unread };
         Self::unlist(&mut files, key);
         drop(files);
-        self.reweigh(weight_of(entry.bytes.len() as u64));
+        self.reweigh(weight(&entry.bytes));
         Some(entry.bytes.len() as u64)
     }
 
@@ -422,7 +422,7 @@ impl Ram {
             let key = ChunkKey { file, version, index };
             if let Some((_, entry)) = self.cache.remove(&key) {
                 removed.push((key, entry.bytes.len() as u64));
-                self.reweigh(weight_of(entry.bytes.len() as u64));
+                self.reweigh(weight(&entry.bytes));
             }
         }
         removed
@@ -469,7 +469,7 @@ impl Ram {
         self.cache.iter().filter_map(resident).collect()
     }
 
-    /// Bytes in use, as estimated by [`weight_of`].
+    /// Bytes in use, as estimated by [`weight`].
     pub fn weight(&self) -> u64 {
         self.cache.weight()
     }
@@ -493,6 +493,7 @@ fn expiry(expires: Option<u64>) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::weight::weight_of;
 
     static CHUNK: [u8; 1 << 20] = [0; 1 << 20];
 

@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 
-use crate::{ChunkKey, Fill, Placement, parts, weight::weight_of};
+use crate::{ChunkKey, Fill, Placement, parts, weight::weight};
 
 /// An unread chunk gives way to a new one after this many seconds.
 const TIMEOUT_SECONDS: u64 = 10;
@@ -33,7 +33,7 @@ pub(crate) struct Waiting {
 
 impl Waiting {
     fn weight(&self) -> u64 {
-        weight_of(self.bytes.len() as u64)
+        weight(&self.bytes)
     }
 }
 
@@ -128,7 +128,7 @@ impl Unread {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::key;
+    use crate::{tests::key, weight::weight_of};
 
     /// Prefetches chunks of a file while there is room, and returns their number.
     fn fill_up(unread: &mut Unread, file: u128, fill: Fill, now: u64) -> u32 {

@@ -15,6 +15,8 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
+use forebay_percore::time::sleep_until;
+
 use crate::Time;
 
 /// The expiry of a node that is not in a cluster.
@@ -130,7 +132,7 @@ impl Permit {
         while self.is_valid() {
             match self.lease.expiry_ms.load(Ordering::Acquire) {
                 NEVER => std::future::pending().await,
-                expiry => tokio::time::sleep_until((self.lease.origin + Duration::from_millis(expiry)).into()).await,
+                expiry => sleep_until((self.lease.origin + Duration::from_millis(expiry)).into()).await,
             }
         }
     }

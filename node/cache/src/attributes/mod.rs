@@ -69,6 +69,8 @@ pub(crate) struct AttributeCache {
     name_clock: names::NameClock,
     /// Locked after an entry's state, never before.
     reports: Mutex<RecentReports>,
+    /// The sequence number of the last report. A request that was sent since needs no lock on `reports`.
+    last_report: AtomicU64,
 }
 
 impl AttributeCache {
@@ -92,6 +94,7 @@ impl AttributeCache {
             dentry_budget: DentryBudget::new(options.dentries_max()),
             name_clock: Default::default(),
             reports: Mutex::default(),
+            last_report: AtomicU64::new(0),
         }
     }
 
@@ -135,7 +138,9 @@ impl AttributeCache {
 
     /// Records that a node has seen this version of an object at the source.
     pub(crate) fn record_report(&self, key: FileKey, version: u64) {
-        self.reports.lock().insert(key, version, self.next_mutation_seq());
+        let (mut reports, sequence) = (self.reports.lock(), self.next_mutation_seq());
+        self.last_report.store(sequence, Ordering::SeqCst);
+        reports.insert(key, version, sequence);
     }
 
     /// Returns a new tentative version ID, random enough not to collide with another.
@@ -308,7 +313,8 @@ impl AttributeCache {
 
     /// Whether a node has reported another version of the file since the request was sent.
     fn is_superseded(&self, file: &CachedFile, attributes: &FileAttributes, stamp: RequestStamp) -> bool {
-        self.reports.lock().contradicts(file.cluster_key(), version_of(attributes), stamp.epoch)
+        self.last_report.load(Ordering::SeqCst) > stamp.epoch
+            && self.reports.lock().contradicts(file.cluster_key(), version_of(attributes), stamp.epoch)
     }
 
     /// Records the time and the mutation sequence number. Call it before sending a request.

@@ -125,7 +125,7 @@ impl Ownership for ClusterContext {
         let route = self.coherence().data_route(FileKey::of_digest(key.file), super::layout::chunk_offset(key.index));
         let (Route::At(node), length) = (route, range.len() as u64) else { return PartFetch::Miss };
         let fetched = self.chunks.fetch_part(node, self.coherence().epoch(), key, range);
-        let fetched = tokio::time::timeout(self.hedge_after(node), fetched).await;
+        let fetched = forebay_percore::time::timeout(self.hedge_after(node), fetched).await;
         match checked(length, fetched.unwrap_or(PeerFetch::Late), counters) {
             PeerFetch::Here(part) => {
                 self.source.search.cross_zone.count(node, part.len());
@@ -159,6 +159,10 @@ impl Ownership for ClusterContext {
         self.source.search.fetch_from(node, key, length).await
     }
 
+    async fn link_target(&self, link: FileKey, version: u64) -> Option<Bytes> {
+        self.coherence().link_target(self.source.name(), link, version).await
+    }
+
     async fn expire_peers(&self, scopes: &[Expiry]) {
         self.coherence().expire_peers(self.source.name(), scopes).await;
     }
@@ -182,7 +186,7 @@ impl ClusterContext {
         counters: &CachedCounters,
     ) -> PeerFetch {
         let fetched = self.chunks.fetch(node, self.coherence().epoch(), chunk.key, chunk.length(), is_readahead);
-        let fetched = tokio::time::timeout(self.hedge_after(node), fetched).await;
+        let fetched = forebay_percore::time::timeout(self.hedge_after(node), fetched).await;
         checked(chunk.length(), fetched.unwrap_or(PeerFetch::Late), counters)
     }
 

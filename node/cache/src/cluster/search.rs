@@ -147,7 +147,7 @@ impl Search {
             return self.own.get_for_transfer(&key).await;
         }
         let fetched = self.peers.fetch(node, self.coherence.epoch(), key, length, false);
-        match tokio::time::timeout(hedge_after(&*self.peers, node), fetched).await {
+        match forebay_percore::time::timeout(hedge_after(&*self.peers, node), fetched).await {
             Ok(PeerFetch::Here(bytes)) if bytes.len() as u64 == length => {
                 self.cross_zone.count(node, bytes.len());
                 Some(bytes)

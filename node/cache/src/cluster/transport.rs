@@ -51,7 +51,7 @@ pub trait ChunkPeers: Send + Sync + 'static {
     async fn want(&self, from: NodeId, epoch: u64, request: ChunkRequest) -> PeerFetch {
         let ChunkRequest { key, length, ahead: is_readahead, patience: timeout, .. } = request;
         let fetched = self.fetch(from, epoch, key, length, is_readahead);
-        tokio::time::timeout(timeout, fetched).await.unwrap_or(PeerFetch::Late)
+        forebay_percore::time::timeout(timeout, fetched).await.unwrap_or(PeerFetch::Late)
     }
 
     /// Fetches a chunk that a peer has offered, at the lowest priority and without counting as a use there.

@@ -23,7 +23,7 @@ impl FetchPermit {
     /// Runs a fetch, and releases the permit if it is slow. The fetch is boxed, so that it takes no memory while its task
     /// waits for a permit or for the cache.
     pub(crate) async fn during<T>(&mut self, mut fetch: Pin<Box<impl Future<Output = T>>>) -> T {
-        if let Ok(fetched) = tokio::time::timeout(SLOW_FETCH, &mut fetch).await {
+        if let Ok(fetched) = forebay_percore::time::timeout(SLOW_FETCH, &mut fetch).await {
             return fetched;
         }
         self.charge = None;

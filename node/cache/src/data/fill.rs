@@ -70,7 +70,9 @@ impl DataCache {
         if version_of(&chunk.attributes) != target.version {
             // The file has changed meanwhile, so the data must not be cached.
             let read = self.read_from_source(ctx, file, chunk.offset(), run.bytes(target.length) as u32).await;
-            read.iter().filter(|_| !chunk.is_warming).for_each(|bytes| self.count_source(bytes.len() as u64));
+            read.iter()
+                .filter(|_| !chunk.is_warming)
+                .for_each(|bytes| self.count_source(file.key(), bytes.len() as u64));
             return (read.map(|bytes| Fetched { bytes, matches: false, origin: Origin::Source }), Vec::new());
         }
         let (fetched, to_cache) =
@@ -81,7 +83,7 @@ impl DataCache {
                 }
                 OwnerFetch::Data { bytes, is_repeated, is_counted } => {
                     if is_counted && target.intent == Intent::Read {
-                        self.credit.add(bytes.len() as u64);
+                        self.add_credit(file.key(), bytes.len() as u64);
                     }
                     let is_hot =
                         || is_repeated && !self.cache.is_partly_pinned(chunk.key.file) && self.cache.has_spare_room();
@@ -155,7 +157,7 @@ impl DataCache {
         self.atimes.record_read(chunk.key.file);
         let (length, size, origin) = (bytes.len() as u64, attributes.size, Origin::Source);
         if !chunk.is_warming {
-            self.count_source(length);
+            self.count_source(chunk.key.file, length);
         }
         let matches = version_of(&attributes) == version_of(&chunk.attributes) && length == chunk.length();
         let slot = match file.filter(|file| self.context.ownership.is_owner(file.cluster_key())) {

@@ -2,12 +2,10 @@
 //!
 //! Invariant: a fetch begins only for blocks that are neither cached nor in flight, unless its caller reuses nothing.
 
-use std::{
-    ops::Range,
-    sync::{Arc, OnceLock},
-};
+use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
+use forebay_percore::Sharded;
 use forebay_store::{
     Cache, ChunkKey, Tier,
     parts::{self, Blocks},
@@ -41,9 +39,8 @@ pub(super) enum Reuse {
 
 type Shard = SingleFlight<(Scope, Blocks), Fetched>;
 
-/// Sharded by file. The shards are allocated at first use, since a node may have thousands of exports.
 #[derive(Default)]
-pub(super) struct Flights(OnceLock<Box<[Shard]>>);
+pub(super) struct Flights(Sharded<Shard>);
 
 /// The fetches that bring what the cache lacks of some blocks.
 pub(super) struct Plan {
@@ -55,8 +52,7 @@ pub(super) struct Plan {
 
 impl Flights {
     fn shard(&self, (chunk, _): Scope) -> &Shard {
-        let shards = self.0.get_or_init(|| (0..forebay_percore::shards()).map(|_| Shard::default()).collect());
-        &shards[chunk.file as usize % shards.len()]
+        self.0.of(chunk.file)
     }
 
     /// The fetches in flight for a chunk.

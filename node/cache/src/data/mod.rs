@@ -17,6 +17,7 @@ use std::{
 };
 
 use bytes::{Buf, Bytes};
+use forebay_percore::Sharded;
 use forebay_store::{
     Cache, ChunkKey, FetchMemory, Fill, Placement, Tier,
     parts::{self, Blocks},
@@ -139,7 +140,7 @@ pub(crate) struct DataCache {
     piggybacks: SingleFlight<u128, ()>,
     atimes: AtimeTracker,
     touches: Touches,
-    credit: Credit,
+    credit: Sharded<Credit>,
     /// The bytes of small files that are being prefetched.
     guessing: Arc<AtomicU64>,
     /// This export's part of the node's memory for chunks in flight.
@@ -169,7 +170,7 @@ impl DataCache {
             atimes: AtimeTracker::new(url),
             guessing: Arc::default(),
             touches: Touches::new(ram),
-            credit: Credit::default(),
+            credit: Sharded::default(),
             memory,
             readahead_limit: readahead_limit(ram),
         }
@@ -215,7 +216,7 @@ impl DataCache {
         if has_unread {
             self.take_unread(file, (chunk.index, length), Blocks::covering(&range));
         }
-        self.count_sent(Origin::Ram, end - offset);
+        self.count_sent(file.key(), Origin::Ram, end - offset);
         self.cache.note_sent(&key, &part);
         self.cache.note_served(part.len() as u64);
         Some((part, end == size))
@@ -227,7 +228,7 @@ impl DataCache {
             Fill::Guess => self.cache.peek(&chunk_key(file, version_id, 0)?).filter(|it| it.len() as u64 == size)?,
             _ => self.whole_in_ram(file, version_id, 0, size)?,
         };
-        self.count_sent(Origin::Peer, size);
+        self.count_sent(file.key(), Origin::Peer, size);
         Some(data)
     }
 
@@ -353,7 +354,7 @@ impl DataCache {
         }
         if let Some((part, tier)) = Box::pin(flights::read_cached(&self.cache, &target.key, &range)).await {
             self.take_unread(file, chunk, blocks);
-            self.count_sent(if tier == Tier::Ram { Origin::Ram } else { Origin::Nvme }, part.len() as u64);
+            self.count_sent(file.key(), if tier == Tier::Ram { Origin::Ram } else { Origin::Nvme }, part.len() as u64);
             return Ok(part);
         }
         if is_churning(file, &target, &range) {
@@ -409,11 +410,11 @@ impl DataCache {
     ) -> Result<Option<Bytes>, SourceError> {
         for reuse in [Reuse::Blocks, Reuse::Nothing] {
             let plan = self.begin_miss((user, file), target, range, reuse);
-            let assembled = tokio::time::timeout(READ_WAIT, plan.assemble(&self.cache, range)).await;
+            let assembled = forebay_percore::time::timeout(READ_WAIT, plan.assemble(&self.cache, range)).await;
             match assembled.map_err(|_| SourceError::Unavailable)? {
                 Ok(Some(fetched)) => {
                     plan.runs().for_each(|run| self.cache.note_read(&target.key_of(run)));
-                    self.count_sent(fetched.origin, fetched.bytes.len() as u64);
+                    self.count_sent(file.key(), fetched.origin, fetched.bytes.len() as u64);
                     return Ok(Some(fetched.bytes));
                 }
                 // A joined fetch may have been refused as read-ahead, or denied to another user.
@@ -437,8 +438,8 @@ impl DataCache {
         let read = self.read_from_source(&for_client(user), file, index * CHUNK + range.start, count).await;
         self.context.waits.record(WaitCause::Data, began);
         let bytes = read?;
-        self.count_source(bytes.len() as u64);
-        self.count_sent(Origin::Source, bytes.len() as u64);
+        self.count_source(file.key(), bytes.len() as u64);
+        self.count_sent(file.key(), Origin::Source, bytes.len() as u64);
         self.cache.note_bypassed(bytes.len() as u64);
         Ok(bytes)
     }
@@ -588,8 +589,8 @@ impl DataCache {
         let is_from_source = !is_from_owner && !self.context.ownership.take_found(file.key());
         match fill {
             Fill::Warm => {}
-            _ if is_from_owner => self.credit.add(length),
-            _ if is_from_source => self.count_source(length),
+            _ if is_from_owner => self.add_credit(file.key(), length),
+            _ if is_from_source => self.count_source(file.key(), length),
             _ => {}
         }
         if length != attributes.size || length > CHUNK {

@@ -2,7 +2,7 @@
 //!
 //! A byte is counted by the first node that has it for a client: when it arrives from the source, or else when it is sent
 //! from the cache to a client or a peer. Data that has been counted on its way leaves a credit, and that many of the next
-//! bytes that the node sends are not counted. Warming counts nothing.
+//! bytes that the node sends of the same shard of files are not counted. Warming counts nothing.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering::Relaxed},
@@ -36,7 +36,7 @@ pub(super) struct Credit {
 }
 
 impl Credit {
-    pub(super) fn add(&self, bytes: u64) {
+    fn add(&self, bytes: u64) {
         let (mut balance, now) = (self.balance.lock(), Instant::now());
         let before = balance.filter(|(_, at)| now - *at < CREDIT_TTL).map_or(0, |(before, _)| before);
         *balance = Some(((before + bytes).min(CREDIT_MAX), now));
@@ -59,14 +59,19 @@ impl Credit {
 
 impl DataCache {
     /// Counts data that the source has sent for the clients of any node.
-    pub(super) fn count_source(&self, bytes: u64) {
+    pub(super) fn count_source(&self, file: u128, bytes: u64) {
         self.context.counters.source_bytes.increment(bytes);
-        self.credit.add(bytes);
+        self.add_credit(file, bytes);
+    }
+
+    /// Records that some node has counted data of a file that this one is going to send.
+    pub(super) fn add_credit(&self, file: u128, bytes: u64) {
+        self.credit.of(file).add(bytes);
     }
 
     /// Counts data that is sent to a client, or with [`Origin::Peer`] to a peer.
     #[inline]
-    pub(crate) fn count_sent(&self, origin: Origin, bytes: u64) {
+    pub(crate) fn count_sent(&self, file: u128, origin: Origin, bytes: u64) {
         let counters = &self.context.counters;
         let (counter, tier) = match origin {
             Origin::Ram => (&counters.ram_bytes, "ram"),
@@ -76,6 +81,6 @@ impl DataCache {
             Origin::Source => (&counters.ram_bytes, "source"),
         };
         note_tier(tier);
-        counter.increment(self.credit.deduct(bytes));
+        counter.increment(self.credit.of(file).deduct(bytes));
     }
 }

@@ -93,7 +93,7 @@ impl DataCache {
 
     pub(super) async fn part_from_store(&self, target: &ChunkTarget, range: &Range<u64>) -> Option<Bytes> {
         let part = self.cache.get_part(&target.key, range.start as usize..range.end as usize).await?;
-        self.count_sent(Origin::Nvme, part.len() as u64);
+        self.count_sent(target.key.file, Origin::Nvme, part.len() as u64);
         Some(part)
     }
 
@@ -108,7 +108,7 @@ impl DataCache {
         match self.context.ownership.fetch_part(target.key, range.start as u32..range.end as u32, counters).await {
             PartFetch::Data(part) => {
                 self.context.waits.record(WaitCause::Data, began);
-                self.count_sent(Origin::Peer, part.len() as u64);
+                self.count_sent(target.key.file, Origin::Peer, part.len() as u64);
                 Some(Ok(part))
             }
             PartFetch::Unavailable => {

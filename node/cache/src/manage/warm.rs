@@ -207,9 +207,9 @@ impl<'a> Warmer<'a> {
     fn enqueue(&self, index: usize, step: Step, queue: &mut Queue) {
         let (target, progress) = self.parts[index];
         let (mut present, mut foreign, stripes) = (Vec::new(), Vec::new(), &target.stripes);
-        // Each node of a cluster would read every link.
-        if let (Step::Page { entries, .. }, true) = (&step, stripes.are_all() && target.pattern.is_none()) {
-            let links = entries.iter().filter(|entry| entry.attributes.kind == FileKind::Symlink);
+        if let (Step::Page { entries, .. }, None) = (&step, &target.pattern) {
+            let links =
+                entries.iter().filter(|it| it.attributes.kind == FileKind::Symlink && stripes.files(it.key) > 0);
             let links: Vec<_> = links.map(|entry| TreeEntry { target: index, ..entry.clone() }).collect();
             queue.ready.extend(links.chunks(LINKS_PER_JOB).map(|links| Job::Links(links.to_vec())));
         }

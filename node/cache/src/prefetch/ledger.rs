@@ -3,15 +3,19 @@
 //! Invariant: every issued prefetch is counted once as used or wasted, within [`USE_TIMEOUT`] and one sweep.
 
 use std::{
-    collections::{HashMap, hash_map::Entry},
-    sync::Arc,
+    collections::HashMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
     time::{Duration, Instant},
 };
 
+use forebay_percore::Sharded;
 use forebay_telemetry::{metrics::Count, panics::permanent};
 use forebay_vfs::Machine;
 use metrics::counter;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{
     allowance::{Allowance, Waiting},
@@ -39,7 +43,7 @@ const VALIDATIONS_MAX: u32 = 512;
 /// A prediction that has waited this long for its turn is dropped.
 pub(crate) const QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The cost of a READ of up to a chunk. 64 KiB cost as much as a call.
+/// The cost of a READ of up to a chunk, within a batch of siblings. 64 KiB cost as much as a call.
 pub(crate) fn data_cost(bytes: u64) -> u32 {
     CALL_COST + (bytes.min(CHUNK) >> 13) as u32
 }
@@ -123,11 +127,8 @@ struct Outstanding {
 
 #[derive(Debug)]
 struct Accounts {
-    outstanding: HashMap<Item, Outstanding>,
     metadata: Allowance,
     data: Allowance,
-    /// How many more validations may be prefetched for opens.
-    validations: u32,
     is_sweeping: bool,
 }
 
@@ -147,6 +148,10 @@ struct Outcomes {
 #[derive(Debug)]
 pub(crate) struct Ledger {
     accounts: Mutex<Accounts>,
+    /// By object, so that a use of what was not prefetched takes no lock of the whole export. Locked after `accounts`.
+    outstanding: Sharded<Mutex<HashMap<Item, Outstanding>>>,
+    /// How many more validations may be prefetched for opens.
+    validations: AtomicU32,
     counters: [Outcomes; LABELS.len()],
 }
 
@@ -164,13 +169,18 @@ impl Ledger {
             }
         });
         let accounts = Accounts {
-            outstanding: HashMap::new(),
             metadata: Allowance::of_metadata(Price::of_metadata(METADATA_CALLS * CALL_COST).bytes, Instant::now()),
             data: Allowance::of_data(capacity, Instant::now()),
-            validations: VALIDATIONS_MAX,
             is_sweeping: false,
         };
-        Arc::new(Self { accounts: Mutex::new(accounts), counters })
+        let (outstanding, validations) = (Sharded::default(), VALIDATIONS_MAX.into());
+        Arc::new(Self { accounts: Mutex::new(accounts), outstanding, validations, counters })
+    }
+
+    fn outstanding(&self, item: Item) -> MutexGuard<'_, HashMap<Item, Outstanding>> {
+        use Item::{Chunk, Fact, Head, Listing, Metadata, Name};
+        let (Metadata(key) | Listing(key) | Name(key) | Head(key) | Chunk(key, _) | Fact(key, _)) = item;
+        self.outstanding.of(key.into()).lock()
     }
 
     /// Records a prefetch for a client, or returns `false` if the [allowance](super::allowance) does not cover its price.
@@ -186,14 +196,15 @@ impl Ledger {
             return false;
         }
         self.counters[mechanism as usize].issued.increment(1);
-        if let Some(earlier) = accounts.outstanding.get(&item) {
+        let mut outstanding = self.outstanding(item);
+        if let Some(earlier) = outstanding.get(&item) {
             self.counters[earlier.mechanism as usize].wasted.increment(1);
             // The pages of a listing, and the batches of a directory's names, are rewarded together.
             if matches!(item, Item::Listing(_) | Item::Name(_)) && earlier.client == client {
                 price.bytes += earlier.price.bytes;
             }
         }
-        accounts.outstanding.insert(item, Outstanding { mechanism, client, price, issued: now });
+        outstanding.insert(item, Outstanding { mechanism, client, price, issued: now });
         if !std::mem::replace(&mut accounts.is_sweeping, true) {
             let ledger = self.clone();
             tokio::spawn(permanent("the accounting of prefetches", async move {
@@ -206,15 +217,15 @@ impl Ledger {
     }
 
     pub(crate) fn is_outstanding(&self, item: Item) -> bool {
-        self.accounts.lock().outstanding.contains_key(&item)
+        self.outstanding(item).contains_key(&item)
     }
 
     /// Records a client's use. Returns the mechanism of the last item that was outstanding, if any was.
     pub(crate) fn record_use(&self, items: impl IntoIterator<Item = Item>) -> Option<Mechanism> {
-        let mut accounts = self.accounts.lock();
-        let mut last = None;
+        let (mut accounts, mut last) = (None, None);
         for item in items {
-            if let Some(Outstanding { mechanism, client, price, .. }) = self.take_used(&mut accounts, item) {
+            if let Some(Outstanding { mechanism, client, price, .. }) = self.take_used(item) {
+                let accounts = accounts.get_or_insert_with(|| self.accounts.lock());
                 accounts.allowance(price).reward(client, price.bytes, Instant::now());
                 last = Some(mechanism);
             }
@@ -224,21 +235,20 @@ impl Ledger {
 
     /// Records the first read of some of a chunk or part, which rewards only the price of those blocks.
     pub(crate) fn record_read(&self, item: Item, client: Machine, bytes: u64) {
-        let mut accounts = self.accounts.lock();
-        self.take_used(&mut accounts, item);
-        accounts.data.reward(client, bytes, Instant::now());
+        self.take_used(item);
+        self.accounts.lock().data.reward(client, bytes, Instant::now());
     }
 
-    fn take_used(&self, accounts: &mut Accounts, item: Item) -> Option<Outstanding> {
-        let used = accounts.outstanding.remove(&item)?;
+    fn take_used(&self, item: Item) -> Option<Outstanding> {
+        let used = self.outstanding(item).remove(&item)?;
         self.counters[used.mechanism as usize].used.increment(1);
         Some(used)
     }
 
     /// Records that a prefetch has failed, or has expired before its use.
     pub(crate) fn record_failure(&self, item: Item) {
-        if let Entry::Occupied(entry) = self.accounts.lock().outstanding.entry(item) {
-            self.counters[entry.remove().mechanism as usize].wasted.increment(1);
+        if let Some(failed) = self.outstanding(item).remove(&item) {
+            self.counters[failed.mechanism as usize].wasted.increment(1);
         }
     }
 
@@ -250,26 +260,27 @@ impl Ledger {
     }
 
     pub(crate) fn record_open(&self) {
-        let mut accounts = self.accounts.lock();
-        accounts.validations = (accounts.validations + VALIDATIONS_PER_OPEN).min(VALIDATIONS_MAX);
+        let add = |left| (left < VALIDATIONS_MAX).then(|| VALIDATIONS_MAX.min(left + VALIDATIONS_PER_OPEN));
+        let _ = self.validations.fetch_update(Relaxed, Relaxed, add);
     }
 
     /// Whether opens have paid for this many more validations, which are then deducted.
     pub(crate) fn take_validations(&self, count: u32) -> bool {
-        let mut accounts = self.accounts.lock();
-        accounts.validations.checked_sub(count).inspect(|left| accounts.validations = *left).is_some()
+        self.validations.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(count)).is_ok()
     }
 
     /// Counts overdue prefetches as wasted. Returns whether anything remains for a later sweep.
     fn sweep(&self, now: Instant) -> bool {
         let mut accounts = self.accounts.lock();
         let is_overdue = |_: &Item, it: &mut Outstanding| now.saturating_duration_since(it.issued) >= USE_TIMEOUT;
-        for (_, overdue) in accounts.outstanding.extract_if(is_overdue) {
-            self.counters[overdue.mechanism as usize].wasted.increment(1);
+        accounts.is_sweeping = accounts.metadata.sweep(now) | accounts.data.sweep(now);
+        for mut outstanding in self.outstanding.iter().map(Mutex::lock) {
+            for (_, overdue) in outstanding.extract_if(is_overdue) {
+                self.counters[overdue.mechanism as usize].wasted.increment(1);
+            }
+            outstanding.shrink_to_fit();
+            accounts.is_sweeping |= !outstanding.is_empty();
         }
-        accounts.outstanding.shrink_to_fit();
-        accounts.is_sweeping =
-            accounts.metadata.sweep(now) | accounts.data.sweep(now) || !accounts.outstanding.is_empty();
         accounts.is_sweeping
     }
 

@@ -7,3 +7,24 @@ extern crate forebay_fixtures;
 mod applications;
 mod shared;
 mod standalone;
+
+use std::sync::Arc;
+
+use forebay_cache::{CachedFile, CachedSource, CachedVolume};
+use forebay_vfs::{
+    Credentials, SourceError,
+    volume::{NameIn, Object, Volume as _},
+};
+
+type Entry<'a> = (&'a Arc<CachedFile>, &'a [u8]);
+
+async fn rename(
+    cached: &Arc<CachedSource>,
+    user: &Credentials,
+    from: Entry<'_>,
+    to: Entry<'_>,
+) -> Result<(), SourceError> {
+    let [from, to] = [from, to].map(|(dir, name)| (dir.clone() as Arc<dyn Object>, name.to_vec().into()));
+    let (from, to) = (NameIn::new(&from.0, &from.1), NameIn::new(&to.0, &to.1));
+    CachedVolume(cached.clone()).rename(user, from, to, &|_| false).await.map(drop)
+}

@@ -226,7 +226,7 @@ impl Caller {
 pub struct ExportId(u64);
 
 /// A source under a name.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Export {
     id: ExportId,
     /// `/name`, as in the pseudo file system.
@@ -307,6 +307,12 @@ impl Export {
             lock_refusal: Arc::default(),
             refusal_logged: Arc::default(),
         }
+    }
+
+    /// An equal export with reference counts of its own.
+    pub(super) fn replica(&self) -> Arc<Self> {
+        let (variants, stranger) = (self.variants.iter().map(|it| it.replica()).collect(), self.stranger.clone());
+        Arc::new(Self { variants, stranger, ..self.clone() })
     }
 
     /// The same export with other options.

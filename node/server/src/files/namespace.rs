@@ -502,7 +502,7 @@ impl Namespace {
     /// Maps an fsid index to its export and file system, using only this node's cache.
     pub(super) fn cached_fsid(&self, index: u32) -> Option<(Arc<Export>, SourceFsid)> {
         let (id, fsid) = *self.fsids.read().by_index.get(&index)?;
-        Some((self.tree.read().export(id)?.clone(), fsid))
+        Some((self.tree.read().own_export(id)?.clone(), fsid))
     }
 
     /// Maps an fsid index to its export and file system.

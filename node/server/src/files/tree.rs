@@ -26,6 +26,8 @@ const COOKIE_MIN: u64 = 3;
 /// Clients show cookies as signed offsets.
 const COOKIE_MAX: u64 = i64::MAX.cast_unsigned();
 
+type Replicas = forebay_percore::Sharded<std::sync::OnceLock<Arc<Export>>>;
+
 /// Why a set of exports does not form a namespace.
 #[derive(Debug, thiserror::Error)]
 pub enum NamespaceError {
@@ -79,7 +81,7 @@ impl Eq for Child {}
 #[derive(Debug)]
 pub struct Tree {
     exports: Vec<Arc<Export>>,
-    by_id: HashMap<ExportId, Arc<Export>>,
+    by_id: HashMap<ExportId, (Arc<Export>, Replicas)>,
     directories: HashMap<u64, Arc<PseudoDirectory>>,
     root: Arc<PseudoDirectory>,
     table_exports: bool,
@@ -155,7 +157,7 @@ impl Tree {
         let directories: HashMap<u64, _> =
             drafts.into_iter().map(|(id, draft)| (id, Arc::new(draft.finish(id)))).collect();
         let root = directories[&directory_id("/")].clone();
-        let by_id = exports.iter().map(|export| (export.id(), export.clone())).collect();
+        let by_id = exports.iter().map(|export| (export.id(), (export.clone(), Replicas::default()))).collect();
         let table_exports = exports.iter().any(|export| export.options.table_handles);
         let client_names: BTreeSet<_> = exports.iter().flat_map(|export| export.client_names()).collect();
         let client_names = client_names.into_iter().cloned().collect();
@@ -184,7 +186,13 @@ impl Tree {
 
     /// Finds an export by ID.
     pub fn export(&self, id: ExportId) -> Option<&Arc<Export>> {
-        self.by_id.get(&id)
+        self.by_id.get(&id).map(|(export, _)| export)
+    }
+
+    /// As [`Tree::export`], as the calling thread's replica. Every call takes a reference to its export.
+    pub(super) fn own_export(&self, id: ExportId) -> Option<&Arc<Export>> {
+        let (export, replicas) = self.by_id.get(&id)?;
+        Some(replicas.own().get_or_init(|| export.replica()))
     }
 
     pub fn directory(&self, id: u64) -> Option<&Arc<PseudoDirectory>> {

@@ -2,13 +2,11 @@
 
 use std::{
     collections::HashMap,
-    pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, LazyLock},
+    time::Instant,
 };
 
+use forebay_percore::Sharded;
 use forebay_vfs::mutation::{MutationLease, Permit};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -30,57 +28,66 @@ struct Entry {
     export: Arc<Export>,
     nfs3_client: Option<u64>,
     permit: Permit,
+    /// As [`Mutations::horizon`].
+    began: u64,
+}
+
+/// The mutations that have begun on some threads.
+#[derive(Debug, Default)]
+struct Shard {
+    /// The last number, and the mutations by theirs.
+    in_flight: Mutex<(u64, HashMap<u64, Entry>)>,
+    ended: Notify,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Mutations {
     pub(crate) lease: Arc<MutationLease>,
-    in_flight: Mutex<HashMap<u64, Entry>>,
-    next: AtomicU64,
-    ended: Notify,
+    shards: Sharded<Shard>,
 }
 
 /// A mutation is in flight until this is dropped.
 #[derive(Debug)]
 pub(crate) struct InFlight<'a> {
-    mutations: &'a Mutations,
+    shard: &'a Shard,
     number: u64,
 }
 
 impl Mutations {
     pub(crate) fn begin(&self, export: Arc<Export>, nfs3_client: Option<u64>, permit: Permit) -> InFlight<'_> {
-        let number = self.next.fetch_add(1, Ordering::Relaxed);
-        self.in_flight.lock().insert(number, Entry { export, nfs3_client, permit });
-        InFlight { mutations: self, number }
+        let shard = self.shards.own();
+        let (last, entries) = &mut *shard.in_flight.lock();
+        *last += 1;
+        entries.insert(*last, Entry { export, nfs3_client, permit, began: self.horizon() });
+        InFlight { shard, number: *last }
     }
 
-    /// Separates the mutations that have begun from all later ones.
+    /// A time that is not before the start of any mutation that has begun.
     pub(crate) fn horizon(&self) -> u64 {
-        self.next.load(Ordering::Relaxed)
+        static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+        ORIGIN.elapsed().as_nanos() as u64
     }
 
-    /// Waits until the selected mutations of an export that began before `horizon` have ended.
+    /// Waits until the selected mutations of an export that had begun at `horizon` have ended.
     pub(crate) async fn settled(&self, export: &str, selection: Selection, horizon: u64) {
         let is_selected = |entry: &Entry| match selection {
             Selection::Expired => !entry.permit.is_valid(),
             Selection::OfClient(client) => entry.nfs3_client == Some(client),
         };
-        let is_awaited =
-            |(number, entry): (&u64, &Entry)| *number < horizon && entry.export.name == export && is_selected(entry);
-        loop {
-            let mut ended = pin!(self.ended.notified());
-            ended.as_mut().enable();
-            if !self.in_flight.lock().iter().any(is_awaited) {
-                return;
+        let is_awaited = |entry: &Entry| entry.began <= horizon && entry.export.name == export && is_selected(entry);
+        let awaited = |shard: &Shard| shard.in_flight.lock().1.values().any(is_awaited);
+        while let Some(shard) = self.shards.iter().find(|shard| awaited(shard)) {
+            let ended = shard.ended.notified();
+            if awaited(shard) {
+                ended.await;
             }
-            ended.await;
         }
     }
 }
 
 impl Drop for InFlight<'_> {
     fn drop(&mut self) {
-        self.mutations.in_flight.lock().remove(&self.number);
-        self.mutations.ended.notify_waiters();
+        self.shard.in_flight.lock().1.remove(&self.number);
+        self.shard.ended.notify_waiters();
     }
 }

@@ -492,7 +492,7 @@ impl Engine {
     /// TCP keep-alive detects a dead peer.
     async fn reply(&self, mut reply: tokio::sync::oneshot::Receiver<Bytes>) -> Option<Bytes> {
         for _ in 0..RETRANSMIT_TIMEOUTS {
-            if let Ok(record) = timeout(self.options.call_timeout, &mut reply).await {
+            if let Ok(record) = forebay_percore::time::timeout(self.options.call_timeout, &mut reply).await {
                 return record.ok();
             }
         }

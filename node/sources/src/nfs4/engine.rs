@@ -16,6 +16,7 @@ use std::{
 use bytes::Bytes;
 use forebay_client::compound_record;
 use forebay_idmap::IdMap;
+use forebay_percore::time::timeout;
 use forebay_proto::{
     nfs4::{
         Bitmap, Op, OpReply, PROGRAM, SessionId, Status, VERSION,
@@ -33,10 +34,7 @@ use forebay_vfs::{
     remote::{Purpose, RequestContext},
 };
 use parking_lot::Mutex;
-use tokio::{
-    sync::{Notify, mpsc, watch},
-    time::timeout,
-};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -306,6 +304,10 @@ impl Engine {
 
     /// The current session. Waits if there is none.
     pub async fn any_session(&self) -> Result<Arc<Session>, SourceError> {
+        let current = self.session.borrow().clone();
+        if let Some(session) = current.filter(|_| !self.closed.is_cancelled()) {
+            return Ok(session);
+        }
         let mut receiver = self.session.subscribe();
         let found = async { receiver.wait_for(|session| session.is_some()).await.ok().and_then(|found| found.clone()) };
         tokio::select! {

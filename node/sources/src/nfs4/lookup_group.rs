@@ -168,7 +168,9 @@ impl Nfs4Source {
             let results = self.lookup_on_slot(by, &targets, want, (slot, capacity));
             let results = match targets.len() {
                 1 => results.await,
-                _ => timeout(SLOW_ROUND_TRIPS * round_trip() + SLOW_SLACK, results).await.ok()?,
+                _ => {
+                    forebay_percore::time::timeout(SLOW_ROUND_TRIPS * round_trip() + SLOW_SLACK, results).await.ok()?
+                }
             };
             for (index, result) in results.into_iter().filter(|(_, result)| is_conclusive(result, access)) {
                 // A member may have been cancelled.

@@ -257,6 +257,10 @@ impl Session {
 
     /// The connection for a call. Waits if there is none.
     pub async fn link(&self, lane: Lane) -> Result<Arc<Link>, Dead> {
+        let chosen = self.scheduler.choose(&self.links.lock().iter().flatten().collect::<Vec<_>>(), lane);
+        if let Some(link) = chosen.filter(|link| !link.closed.is_cancelled() && !self.dead.is_cancelled()) {
+            return Ok(link);
+        }
         loop {
             let linked = self.linked.notified();
             tokio::pin!(linked);

@@ -1,12 +1,14 @@
 //! Timeouts for calls to a source, and the outage state that shortens them.
 
-use std::{future::Future, time::Duration};
-
-use forebay_vfs::{SourceError, mutation::Permit};
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep, sleep_until},
+use std::{
+    future::Future,
+    sync::atomic::{AtomicBool, Ordering::SeqCst},
+    time::Duration,
 };
+
+use forebay_percore::time::{sleep, sleep_until};
+use forebay_vfs::{SourceError, mutation::Permit};
+use tokio::{sync::watch, time::Instant};
 
 /// Read-only calls fail once the source has been down this long. It is longer than a reconnect takes.
 const OUTAGE_GRACE: Duration = Duration::from_millis(800);
@@ -16,23 +18,27 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Whether a source is down, and since when.
 #[derive(Debug)]
-pub(crate) struct Outage(watch::Sender<Option<Instant>>);
+pub(crate) struct Outage {
+    since: watch::Sender<Option<Instant>>,
+    /// Whether `since` is set. Every call reads it.
+    is_down: AtomicBool,
+}
 
 impl Outage {
     /// Starts in the down state, because the source has not been reached yet.
     pub fn new() -> Self {
-        Self(watch::Sender::new(Some(Instant::now())))
+        Self { since: watch::Sender::new(Some(Instant::now())), is_down: true.into() }
     }
 
     /// Whether the source is down.
     pub fn is_down(&self) -> bool {
-        self.0.borrow().is_some()
+        self.is_down.load(SeqCst)
     }
 
     /// Records whether the source is down. Returns `true` if the state changed.
     pub fn set(&self, down: bool) -> bool {
-        self.0.send_if_modified(|since| {
-            let changed = since.is_some() != down;
+        self.since.send_if_modified(|since| {
+            let changed = self.is_down.swap(down, SeqCst) != down;
             if changed {
                 *since = down.then(Instant::now);
             }
@@ -48,7 +54,11 @@ impl Outage {
     /// Completes when the current outage has lasted for the given time. That counts from the start of the outage, so
     /// that later requests, many of which the cache can serve, do not each wait again.
     pub(crate) async fn lasts(&self, duration: Duration) {
-        let mut receiver = self.0.subscribe();
+        // Most calls end during this wait, and so never subscribe.
+        if !self.is_down() && !duration.is_zero() {
+            sleep(duration).await;
+        }
+        let mut receiver = self.since.subscribe();
         loop {
             let since = receiver.wait_for(Option::is_some).await.map(|since| *since);
             let Ok(Some(since)) = since else { return std::future::pending().await };

@@ -142,6 +142,7 @@ impl Link {
         build: impl FnOnce(u32) -> Encoded,
     ) -> Result<oneshot::Receiver<Bytes>, Closed> {
         let slot = tokio::select! {
+            biased;
             slot = self.queue.reserve() => slot.map_err(|_| Closed)?,
             () = self.closed.cancelled() => return Err(Closed),
         };

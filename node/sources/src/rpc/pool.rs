@@ -2,7 +2,7 @@
 //!
 //! An idle node keeps one, because Linux's server closes its oldest connections once it has too many.
 
-use std::{sync::Arc, time::Duration};
+use std::{borrow::Borrow, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::{
@@ -24,7 +24,8 @@ const CONNECTIONS_BUSY: usize = 5;
 const CONNECTIONS_DUPLEX: usize = 9;
 /// Small calls with this weight in flight on one connection get more as well.
 const CROWDED_BYTES: usize = 16 << 10;
-/// A connection with this many bytes in flight is near the limit of Linux's default socket buffers.
+/// A connection with this many bytes in flight is near the limit of Linux's default socket buffers, or its flow is limited,
+/// as in EC2.
 const CONNECTION_BYTES: usize = 2 << 20;
 /// READs and WRITEs keep to separate connections for this long after the last transfer in the other direction.
 const SEPARATE_FOR: Duration = Duration::from_secs(10);
@@ -108,12 +109,12 @@ impl Pool {
     }
 
     /// Picks one of the open connections for a call. Asks for more if there are transfers, and again if they go both
-    /// ways, or fill all of theirs and `are_buffers_short` finds that the path would carry more.
+    /// ways, or fill all of theirs and `is_path_free` finds that the path would carry more.
     pub(crate) fn choose(
         &self,
-        links: &[Arc<Link>],
+        links: &[impl Borrow<Arc<Link>>],
         lane: Lane,
-        are_buffers_short: impl FnOnce() -> bool,
+        is_path_free: impl FnOnce() -> bool,
     ) -> Option<Arc<Link>> {
         let (mut last, now) = (self.last.lock(), Instant::now());
         let opposite = match lane {
@@ -129,12 +130,15 @@ impl Pool {
         };
         let is_duplex = opposite.is_some_and(|at| now - at < SEPARATE_FOR);
         let count = links.len().min(*self.wanted.borrow());
-        let link = links[lanes::candidates(count, lane, is_duplex)].iter().min_by_key(|link| link.load())?;
+        let link: &Arc<Link> = links[lanes::candidates(count, lane, is_duplex)]
+            .iter()
+            .map(Borrow::borrow)
+            .min_by_key(|link: &&Arc<Link>| link.load())?;
         if lane.is_transfer() || link.load() >= CROWDED_BYTES {
             last.busy = now;
             let is_full = lane.is_transfer() && link.load() >= CONNECTION_BYTES;
             let wanted = if is_duplex { CONNECTIONS_DUPLEX } else { CONNECTIONS_BUSY };
-            let wanted = wanted.max(if is_full && are_buffers_short() { count + 1 } else { 0 }).min(self.max);
+            let wanted = wanted.max(if is_full && is_path_free() { count + 1 } else { 0 }).min(self.max);
             self.wanted.send_if_modified(|count| std::mem::replace(count, wanted.max(*count)) < wanted);
         }
         Some(link.clone())

@@ -3,7 +3,7 @@
 //! Calls start in the order of their arrival, within the [`Portion`]s that apply to them. The number of calls in flight
 //! follows the server's latency; see [`Limit`].
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{borrow::Borrow, collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::{
@@ -13,9 +13,6 @@ use tokio::{
 
 use super::{flow::Flow, lanes::Lane, limit::Limit, link::Link, pool::Pool};
 use crate::counters::Kind;
-
-/// Socket buffers do not limit the rate to a nearer server, and each connection takes a reserved port.
-const DISTANT: Duration = Duration::from_millis(5);
 
 /// Calls that are subject to the same limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -224,8 +221,8 @@ impl Scheduler {
     }
 
     /// Picks one of the open connections for a call.
-    pub fn choose(&self, links: &[Arc<Link>], lane: Lane) -> Option<Arc<Link>> {
-        self.pool.choose(links, lane, || self.state.lock().is_path_free && self.flow.round_trip() >= DISTANT)
+    pub fn choose(&self, links: &[impl Borrow<Arc<Link>>], lane: Lane) -> Option<Arc<Link>> {
+        self.pool.choose(links, lane, || self.state.lock().is_path_free)
     }
 }
 

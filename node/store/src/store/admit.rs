@@ -13,7 +13,12 @@ use std::{
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::{Core, Health, Job, Store, footprint, index::Uses, layout::BLOCK, log};
+use super::{
+    Core, Health, Job, Store, footprint,
+    index::{Chunk, Uses},
+    layout::BLOCK,
+    log,
+};
 use crate::{
     epochs::EPOCHS_PER_CAPACITY,
     key::{CHUNK_MAX, ChunkKey, Placement},
@@ -99,9 +104,19 @@ impl Core {
     }
 }
 
+/// A use that is not known to be `is_separate` from the last one counts only in a later epoch.
+fn after_use(chunk: Chunk, now: u32, is_separate: bool) -> Chunk {
+    match chunk.read(now) {
+        read if !is_separate && chunk.used == now => {
+            read.with_count(chunk.uses(now).max(1)).offered(chunk.is_offered())
+        }
+        read => read,
+    }
+}
+
 impl Store {
     pub(crate) fn is_full(&self) -> bool {
-        self.core.lock().is_full()
+        self.view.read().is_full
     }
 
     /// Whether less than half of the store is in use, or it has long idle data and does not miss what it has evicted. A
@@ -116,7 +131,7 @@ impl Store {
     }
 
     pub(crate) fn is_healthy(&self) -> bool {
-        self.core.lock().health == Health::Healthy && !self.is_stalled()
+        self.view.read().is_healthy && !self.is_stalled()
     }
 
     /// Records a read of a chunk that was served from RAM. Returns whether this store has it.
@@ -132,7 +147,8 @@ impl Store {
     /// Records the first read from RAM of a prefetched chunk, unless the store has counted a use of it already.
     pub(crate) fn record_first_read(&self, key: &ChunkKey) {
         let mut core = self.core.lock();
-        if let Some(pending) = core.pending.get_mut(key).filter(|pending| pending.uses == Uses::None) {
+        if let Some(pending) = self.pending.of_file(key.file).get_mut(key).filter(|pending| pending.uses == Uses::None)
+        {
             pending.uses = Uses::One;
         } else if core.index.find(key).is_some_and(|chunk| chunk.is_unread()) {
             self.count_use(&mut core, key, true);
@@ -144,23 +160,28 @@ impl Store {
         self.count_use(core, key, !core.has_wrapped)
     }
 
-    /// Records a read of a small part of a chunk. It dates from the previous epoch, so that a read of the whole chunk
-    /// that follows counts as a separate use.
-    pub(super) fn record_part_read(&self, core: &mut Core, key: &ChunkKey) {
-        let epoch = self.ram.epochs.now().saturating_sub(1);
-        let before = core.index.change(key, |chunk| chunk.read_in_part(epoch.max(chunk.used)));
-        self.ram.epochs.advance(before.filter(|chunk| chunk.used < epoch).map_or(0, |chunk| chunk.footprint()));
+    /// Records a read from the device. One that changes nothing, as most of a busy chunk's, does not take the store's lock.
+    pub(super) fn record_device_read(&self, key: &ChunkKey, chunk: Chunk) {
+        let is_separate = !self.view.read().has_wrapped;
+        if after_use(chunk, self.ram.epochs.now(), is_separate) != chunk {
+            self.touch(&mut self.core.lock(), key);
+        }
     }
 
-    /// A use that is not known to be `is_separate` from the last one counts only in a later epoch.
+    /// As [`Store::record_device_read`], for a small part of a chunk. It dates from the previous epoch, so that a read of
+    /// the whole chunk that follows counts as a separate use.
+    pub(super) fn record_part_read(&self, key: &ChunkKey, chunk: Chunk) {
+        let epoch = self.ram.epochs.now().saturating_sub(1);
+        let read = |chunk: Chunk| chunk.read_in_part(epoch.max(chunk.used));
+        if read(chunk) != chunk {
+            let before = self.core.lock().index.change(key, read);
+            self.ram.epochs.advance(before.filter(|chunk| chunk.used < epoch).map_or(0, |chunk| chunk.footprint()));
+        }
+    }
+
     fn count_use(&self, core: &mut Core, key: &ChunkKey, is_separate: bool) -> bool {
         let now = self.ram.epochs.now();
-        let before = core.index.change(key, |chunk| match chunk.read(now) {
-            read if !is_separate && chunk.used == now => {
-                read.with_count(chunk.uses(now).max(1)).offered(chunk.is_offered())
-            }
-            read => read,
-        });
+        let before = core.index.change(key, |chunk| after_use(chunk, now, is_separate));
         before.inspect(|chunk| self.ram.epochs.advance(if chunk.used == now { 0 } else { chunk.footprint() })).is_some()
     }
 
@@ -200,7 +221,7 @@ impl Store {
     /// Applies the admission policy. Chunks of pinned files are exempt from it.
     fn admit(&self, key: ChunkKey, length: usize, placement: Placement, uses: Uses) -> Option<Offer<'_>> {
         let mut core = self.core.lock();
-        if !self.accepts(&core, length) || core.pending.contains_key(&key) || self.touch(&mut core, &key) {
+        if !self.accepts(&core, length) || core.pending.contains(&key) || self.touch(&mut core, &key) {
             return None;
         }
         self.ram.epochs.advance(footprint(length));

@@ -44,7 +44,7 @@ impl Store {
         let now = self.ram.epochs.now();
         (0..SHARDS).map(move |shard| {
             let core = self.core.lock();
-            let describe = |(key, export, chunk): (ChunkKey, u64, &Chunk)| StoredChunk {
+            let describe = |key, export, chunk: &Chunk| StoredChunk {
                 key,
                 length: chunk.length(),
                 export,
@@ -56,7 +56,9 @@ impl Store {
                 is_copy: chunk.is_copy(),
                 is_offered: chunk.is_offered(),
             };
-            core.index.of_shard(shard).map(describe).filter(|it| it.key.index != MARKER_INDEX && select(it)).collect()
+            core.index.of_shard(shard, |key, export, chunk| {
+                Some(describe(key, export, chunk)).filter(|it| key.index != MARKER_INDEX && select(it))
+            })
         })
     }
 

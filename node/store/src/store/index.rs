@@ -4,17 +4,20 @@
 //!
 //! The layout is sized for ten million entries. The chunks of a file version share one table entry (20 bytes per
 //! chunk), and a single chunk is stored inline (49 bytes including the table's overhead). The table is sharded, so that
-//! a resize causes only a short pause.
+//! a resize causes only a short pause. Each shard has a lock, so a lookup needs only the [`Table`].
 
 use std::{
     collections::BTreeMap,
     hash::{BuildHasher, RandomState},
+    ops::Range,
+    sync::Arc,
 };
 
 use hashbrown::HashTable;
+use parking_lot::RwLock;
 
 use super::{
-    super::{claim::HOT_USES, epochs::FIRST_EPOCH, key::ChunkKey},
+    super::{claim::HOT_USES, epochs::FIRST_EPOCH, hole, key::ChunkKey},
     layout::{self, BLOCK},
 };
 
@@ -161,12 +164,16 @@ impl Chunk {
 
     /// Bytes of data.
     pub fn length(&self) -> u32 {
-        self.length_and_flags & LENGTH_MASK
+        if self.is_hole() { hole::BYTES } else { self.length_and_flags & LENGTH_MASK }
+    }
+
+    pub(super) fn is_hole(&self) -> bool {
+        self.length_and_flags & LENGTH_MASK == hole::LENGTH
     }
 
     /// Blocks of its record.
     pub fn blocks(&self) -> u32 {
-        layout::chunk_blocks(self.length())
+        layout::chunk_blocks(self.length_and_flags & LENGTH_MASK)
     }
 
     /// Bytes on the device.
@@ -214,6 +221,7 @@ fn version_of(words: [u32; 2]) -> u64 {
 }
 
 #[derive(Debug, Default)]
+#[repr(align(64))]
 struct Shard {
     files: HashTable<FileEntry>,
     lists: Vec<Vec<Chunk>>,
@@ -275,30 +283,90 @@ impl Ages {
     }
 }
 
-/// The sharded map from chunk keys to [`Chunk`] entries.
+/// The sharded map from chunk keys to [`Chunk`] entries. Only its [`Index`] changes it.
 #[derive(Debug)]
-pub struct Index {
-    shards: Vec<Shard>,
+pub struct Table {
+    shards: Box<[RwLock<Shard>]>,
     hasher: RandomState,
+}
+
+/// The table with its totals.
+#[derive(Debug, Default)]
+pub struct Index {
+    pub(super) table: Arc<Table>,
     usage: Usage,
     pub(super) ages: Ages,
     /// The bytes of the copies: the spare ones, and the protected ones.
     pub(super) copy_bytes: [u64; 2],
 }
 
-impl Default for Index {
+impl Default for Table {
     fn default() -> Self {
-        let shards = (0..SHARDS).map(|_| Shard::default()).collect();
-        Self { shards, hasher: RandomState::new(), usage: Usage::default(), ages: Ages::default(), copy_bytes: [0; 2] }
+        Self { shards: (0..SHARDS).map(|_| RwLock::default()).collect(), hasher: RandomState::new() }
+    }
+}
+
+impl Table {
+    fn shard(&self, file: u128) -> (u64, &RwLock<Shard>) {
+        let hash = self.hasher.hash_one(file);
+        (hash, &self.shards[(hash >> 40) as usize % SHARDS])
+    }
+
+    /// Looks up a chunk.
+    pub fn find(&self, key: &ChunkKey) -> Option<Chunk> {
+        self.with_version(key, |chunks| Some(chunks[chunks.binary_search_by_key(&key.index, Chunk::index).ok()?]))
+    }
+
+    /// The indices within a range, in the file and version of `key`.
+    pub(super) fn indices_within(&self, key: &ChunkKey, indices: Range<u32>) -> Vec<u32> {
+        self.with_version(key, |chunks| {
+            let [from, to] = [indices.start, indices.end].map(|index| chunks.partition_point(|it| it.index < index));
+            chunks[from..to].iter().map(Chunk::index).collect()
+        })
+    }
+
+    fn with_version<T>(&self, key: &ChunkKey, read: impl FnOnce(&[Chunk]) -> T) -> T {
+        let (hash, shard) = self.shard(key.file);
+        let (shard, file, version) = (shard.read(), file_words(key.file), version_words(key.version));
+        let entry = shard.files.find(hash, |entry| entry.file == file && entry.version == version);
+        read(entry.map_or(&[], |entry| shard.chunks(entry)))
+    }
+
+    pub fn of_file(&self, file: u128, version: Option<u64>) -> Vec<(ChunkKey, Chunk)> {
+        self.of_versions(file, |other| version.is_none_or(|version| version == other))
+    }
+
+    /// The chunks of those versions of a file that `is_wanted` accepts.
+    pub(super) fn of_versions(&self, file: u128, is_wanted: impl Fn(u64) -> bool) -> Vec<(ChunkKey, Chunk)> {
+        let (hash, shard) = self.shard(file);
+        let (shard, words, mut found) = (shard.read(), file_words(file), Vec::new());
+        for entry in shard.files.iter_hash(hash) {
+            let entry_version = version_of(entry.version);
+            if entry.file == words && is_wanted(entry_version) {
+                let key = |chunk: &Chunk| ChunkKey { file, version: entry_version, index: chunk.index };
+                found.extend(shard.chunks(entry).iter().map(|chunk| (key(chunk), *chunk)));
+            }
+        }
+        found
+    }
+
+    /// The stored versions of a file.
+    pub(super) fn versions(&self, file: u128) -> Vec<u64> {
+        let ((hash, shard), words) = (self.shard(file), file_words(file));
+        let shard = shard.read();
+        shard.files.iter_hash(hash).filter(|entry| entry.file == words).map(|entry| version_of(entry.version)).collect()
+    }
+}
+
+impl std::ops::Deref for Index {
+    type Target = Table;
+
+    fn deref(&self) -> &Table {
+        &self.table
     }
 }
 
 impl Index {
-    fn hash(&self, file: u128) -> (u64, usize) {
-        let hash = self.hasher.hash_one(file);
-        (hash, (hash >> 40) as usize % SHARDS)
-    }
-
     pub fn usage(&self) -> &Usage {
         &self.usage
     }
@@ -332,25 +400,11 @@ impl Index {
         }
     }
 
-    /// Looks up a chunk.
-    pub fn find(&self, key: &ChunkKey) -> Option<Chunk> {
-        let chunks = self.of_version(key);
-        chunks.binary_search_by_key(&key.index, |chunk| chunk.index).ok().map(|at| chunks[at])
-    }
-
-    /// The chunks in the file and version of `key`.
-    pub(super) fn of_version(&self, key: &ChunkKey) -> &[Chunk] {
-        let (hash, at) = self.hash(key.file);
-        let shard = &self.shards[at];
-        let (file, version) = (file_words(key.file), version_words(key.version));
-        let entry = shard.files.find(hash, |entry| entry.file == file && entry.version == version);
-        entry.map_or(&[], |entry| shard.chunks(entry))
-    }
-
     /// Updates a chunk's flags or last use in place, and returns its former entry.
     pub(super) fn change(&mut self, key: &ChunkKey, change: impl FnOnce(Chunk) -> Chunk) -> Option<Chunk> {
-        let (hash, at) = self.hash(key.file);
-        let shard = &mut self.shards[at];
+        let (hash, shard) = self.table.shard(key.file);
+        let mut locked = shard.write();
+        let shard = &mut *locked;
         let (file, version) = (file_words(key.file), version_words(key.version));
         let entry = shard.files.find_mut(hash, |entry| entry.file == file && entry.version == version)?;
         let export = entry.export;
@@ -362,6 +416,7 @@ impl Index {
         let (old, new) = (chunks[at], change(chunks[at]));
         if old != new {
             chunks[at] = new;
+            drop(locked);
             self.count(&old, export, false);
             self.count(&new, export, true);
         }
@@ -382,10 +437,10 @@ impl Index {
     pub fn insert(&mut self, key: &ChunkKey, export: u64, chunk: Chunk) -> Option<Chunk> {
         let old = self.remove(key);
         let export = self.export_slot(export);
-        let (hash, at) = self.hash(key.file);
+        let (hash, shard) = self.table.shard(key.file);
         let (file, version) = (file_words(key.file), version_words(key.version));
-        let hasher = &self.hasher;
-        let shard = &mut self.shards[at];
+        let (hasher, mut locked) = (&self.table.hasher, shard.write());
+        let shard = &mut *locked;
         let found = shard.files.find_mut(hash, |entry| entry.file == file && entry.version == version);
         let slot = match found {
             None => {
@@ -411,14 +466,16 @@ impl Index {
                 export
             }
         };
+        drop(locked);
         self.count(&chunk, slot, true);
         old
     }
 
     /// Removes a chunk and returns its entry.
     pub fn remove(&mut self, key: &ChunkKey) -> Option<Chunk> {
-        let (hash, at) = self.hash(key.file);
-        let shard = &mut self.shards[at];
+        let (hash, shard) = self.table.shard(key.file);
+        let mut locked = shard.write();
+        let shard = &mut *locked;
         let (file, version) = (file_words(key.file), version_words(key.version));
         let same = |entry: &FileEntry| entry.file == file && entry.version == version;
         let entry = *shard.files.find(hash, same)?;
@@ -440,67 +497,46 @@ impl Index {
                 shard.vacant.push(entry.chunk.block);
             }
         }
+        drop(locked);
         self.count(&chunk, entry.export, false);
         Some(chunk)
     }
 
-    pub fn of_file(&self, file: u128, version: Option<u64>) -> Vec<(ChunkKey, Chunk)> {
-        self.of_versions(file, |other| version.is_none_or(|version| version == other))
+    /// Whether `file` has chunks that are charged to `export`.
+    pub(crate) fn belongs_to(&self, file: u128, export: u64) -> bool {
+        let (hash, shard) = self.shard(file);
+        let words = file_words(file);
+        let export_of = |entry: &FileEntry| self.usage.exports.get(usize::from(entry.export)).map(|usage| usage.export);
+        shard.read().files.iter_hash(hash).any(|entry| entry.file == words && export_of(entry) == Some(export))
     }
 
-    /// The chunks of those versions of a file that `is_wanted` accepts.
-    pub(super) fn of_versions(&self, file: u128, is_wanted: impl Fn(u64) -> bool) -> Vec<(ChunkKey, Chunk)> {
-        let (hash, at) = self.hash(file);
-        let shard = &self.shards[at];
-        let words = file_words(file);
-        let mut found = Vec::new();
-        for entry in shard.files.iter_hash(hash) {
-            let entry_version = version_of(entry.version);
-            if entry.file == words && is_wanted(entry_version) {
-                let key = |chunk: &Chunk| ChunkKey { file, version: entry_version, index: chunk.index };
-                found.extend(shard.chunks(entry).iter().map(|chunk| (key(chunk), *chunk)));
-            }
+    /// What `select` makes of the chunks of one of the [`SHARDS`], each with its export.
+    pub(super) fn of_shard<T>(&self, at: usize, select: impl Fn(ChunkKey, u64, &Chunk) -> Option<T>) -> Vec<T> {
+        let (shard, mut found) = (self.shards[at].read(), Vec::new());
+        for entry in &shard.files {
+            let (file, version) = (file_of(entry.file), version_of(entry.version));
+            let export = self.usage.exports.get(usize::from(entry.export)).map_or(0, |usage| usage.export);
+            let select = |chunk: &Chunk| select(ChunkKey { file, version, index: chunk.index }, export, chunk);
+            found.extend(shard.chunks(entry).iter().filter_map(select));
         }
         found
     }
 
-    /// Whether `file` has chunks that are charged to `export`.
-    pub(crate) fn belongs_to(&self, file: u128, export: u64) -> bool {
-        let (hash, at) = self.hash(file);
-        let words = file_words(file);
-        let export_of = |entry: &FileEntry| self.usage.exports.get(usize::from(entry.export)).map(|usage| usage.export);
-        self.shards[at].files.iter_hash(hash).any(|entry| entry.file == words && export_of(entry) == Some(export))
-    }
-
-    /// The chunks of one of the [`SHARDS`], each with its export.
-    pub(super) fn of_shard(&self, at: usize) -> impl Iterator<Item = (ChunkKey, u64, &Chunk)> {
-        let shard = &self.shards[at];
-        shard.files.iter().flat_map(move |entry| {
-            let (file, version) = (file_of(entry.file), version_of(entry.version));
-            let export = self.usage.exports.get(usize::from(entry.export)).map_or(0, |usage| usage.export);
-            shard.chunks(entry).iter().map(move |chunk| (ChunkKey { file, version, index: chunk.index }, export, chunk))
-        })
-    }
-
-    /// The stored versions of a file.
-    pub(super) fn versions(&self, file: u128) -> impl Iterator<Item = u64> {
-        let ((hash, at), words) = (self.hash(file), file_words(file));
-        let entries = self.shards[at].files.iter_hash(hash).filter(move |entry| entry.file == words);
-        entries.map(|entry| version_of(entry.version))
-    }
-
     /// Iterates over all chunks. This is a full scan, meant for corruption handling and tests.
     pub fn all(&self) -> impl Iterator<Item = (ChunkKey, Chunk)> + '_ {
-        (0..SHARDS).flat_map(|at| self.of_shard(at)).map(|(key, _, chunk)| (key, *chunk))
+        (0..SHARDS).flat_map(|at| self.of_shard(at, |key, _, chunk| Some((key, *chunk))))
+    }
+
+    fn sum(&self, of: impl Fn(&Shard) -> usize) -> usize {
+        self.shards.iter().map(|shard| of(&shard.read())).sum()
     }
 
     /// As [`Index::memory`], without a traversal. A list is three quarters full on average.
     pub(super) fn estimated_memory(&self) -> u64 {
-        let tables = |shard: &Shard| shard.files.allocation_size() + shard.lists.capacity() * size_of::<Vec<Chunk>>();
-        let inline: usize =
-            self.shards.iter().map(|shard| shard.files.len() + shard.vacant.len() - shard.lists.len()).sum();
+        let tables = self.sum(|shard| shard.files.allocation_size() + shard.lists.capacity() * size_of::<Vec<Chunk>>());
+        let inline = self.sum(|shard| shard.files.len() + shard.vacant.len() - shard.lists.len());
         let listed = (self.usage.chunks as usize).saturating_sub(inline);
-        (self.shards.iter().map(tables).sum::<usize>() + listed * size_of::<Chunk>() * 4 / 3) as u64
+        (tables + listed * size_of::<Chunk>() * 4 / 3) as u64
     }
 
     /// Memory used by the tables, in bytes.
@@ -509,7 +545,7 @@ impl Index {
             let chunks: usize = shard.lists.iter().map(|list| list.capacity() * size_of::<Chunk>()).sum();
             chunks + shard.lists.capacity() * size_of::<Vec<Chunk>>() + shard.vacant.capacity() * 4
         };
-        self.shards.iter().map(|shard| shard.files.allocation_size() + lists(shard)).sum()
+        self.sum(|shard| shard.files.allocation_size() + lists(shard))
     }
 }
 

@@ -13,6 +13,7 @@ use super::{
     layout::{RecordKind, chunk_blocks},
 };
 use crate::{
+    hole::stored_length,
     inherited::MARKER_INDEX,
     key::{ChunkKey, Placement, Removed},
 };
@@ -53,12 +54,13 @@ impl Store {
         placement: Placement,
         received: Option<index::Uses>,
     ) -> Result<(), PinLimit> {
-        let blocks = chunk_blocks(u32::try_from(bytes.len()).unwrap_or(u32::MAX >> 8));
+        let length = stored_length(&bytes);
+        let blocks = chunk_blocks(length);
         let (guard, pinned) = {
             let mut core = self.core.lock();
             let evicted = received.is_none().then(|| self.ram.insert(key, bytes.clone(), placement.expires));
             let finish = || self.metrics.evicted_ram.increment(evicted.map_or(0, |it| self.ram.finish_eviction(it)));
-            if !self.accepts(&core, bytes.len()) {
+            if !self.accepts(&core, length as usize) {
                 drop(core);
                 finish();
                 return Ok(());
@@ -66,7 +68,7 @@ impl Store {
             // Another node may offer an outdated version, which must not displace what clients use here.
             self.remove_other_versions(&mut core, key.file, key.version, received.is_some());
             if received.is_none() {
-                self.ram.epochs.advance(footprint(bytes.len()));
+                self.ram.epochs.advance(footprint(length as usize));
             }
             let (ticket, pinned) =
                 self.register(&mut core, key, bytes, placement, received.unwrap_or(index::Uses::Several));
@@ -100,7 +102,7 @@ impl Store {
         core.take_pending(&key);
         let mut outcome = Ok(());
         if placement.pinned || core.pinned_files.contains_key(&key.file) && !matches!(uses, index::Uses::Copy { .. }) {
-            let (wanted, limit) = (footprint(bytes.len()), Self::pin_limit(core));
+            let (wanted, limit) = (footprint(stored_length(&bytes) as usize), Self::pin_limit(core));
             let replaced = core.index.find(&key).filter(index::Chunk::pinned).map_or(0, |chunk| chunk.footprint());
             let pinned = (core.index.usage().pinned_bytes + core.pending_pinned).saturating_sub(replaced);
             placement.pinned = pinned + wanted <= limit;
@@ -112,12 +114,15 @@ impl Store {
         }
         core.tickets += 1;
         let ticket = core.tickets;
-        core.pending.insert(key, Pending { bytes, placement, ticket, uses });
+        core.pending.of_file(key.file).insert(key, Pending { bytes, placement, ticket, uses });
         (ticket, outcome)
     }
 
     /// Removes the stored chunks of a file's other versions, pinned or not.
     pub(crate) fn supersede(&self, file: u128, version: u64) {
+        if self.versions(file).iter().all(|stored| *stored == version) {
+            return;
+        }
         let mut core = self.core.lock();
         if core.health == Health::Healthy {
             self.remove_other_versions(&mut core, file, version, false);
@@ -230,7 +235,8 @@ impl Store {
         core.offers.retain(|key, _| key.file != file);
         let mut chunks: HashMap<ChunkKey, u64> = self.ram.remove_file(file).into_iter().collect();
         let of_file = core.index.of_file(file, None).into_iter().rev().map(|(key, _)| key);
-        let keys: Vec<ChunkKey> = of_file.chain(core.pending.keys().filter(|key| key.file == file).copied()).collect();
+        let keys: Vec<ChunkKey> =
+            of_file.chain(self.pending.of_file(file).keys().filter(|key| key.file == file).copied()).collect();
         for key in &keys {
             if let Some(length) = self.remove_key(&mut core, key) {
                 chunks.insert(*key, length);
@@ -281,8 +287,9 @@ impl Store {
                 let is_changing = |(key, pending): &(&ChunkKey, &Pending)| {
                     key.file == file && is_wanted(key) == wanted && pending.placement.pinned != wanted
                 };
-                let queued = core.pending.iter().filter(is_changing).map(|(_, it)| footprint(it.bytes.len()));
-                changing.map(|(_, chunk)| chunk.footprint()).chain(queued).sum()
+                let queued: u64 =
+                    self.pending.of_file(file).iter().filter(is_changing).map(|it| it.1.footprint()).sum();
+                queued + changing.map(|(_, chunk)| chunk.footprint()).sum::<u64>()
             };
             let (additional, current) = (bytes(true), core.index.usage().pinned_bytes + core.pending_pinned);
             let limit = Self::pin_limit(&core);
@@ -306,7 +313,7 @@ impl Store {
         for (key, _) in &chunks {
             core.index.pin(key, is_wanted(key));
         }
-        Self::pin_pending(&mut core, file, is_wanted);
+        self.pin_pending(&mut core, file, is_wanted);
         if !is_recorded && core.health == Health::Healthy {
             let record = core.pin_labels.record(file, pinned);
             core.queue.push_back(Job::Control { record, space: permit, done: None, unsynced: 0 });
@@ -318,7 +325,8 @@ impl Store {
     /// Marks a chunk as reused now. Returns whether it is on the device or queued for it.
     pub(crate) fn protect(&self, key: &ChunkKey) -> bool {
         let mut core = self.core.lock();
-        let is_pending = core.pending.get_mut(key).map(|pending| pending.uses = index::Uses::Several).is_some();
+        let is_pending =
+            self.pending.of_file(key.file).get_mut(key).map(|pending| pending.uses = index::Uses::Several).is_some();
         let count = core.index.find(key).map(|chunk| chunk.uses(self.ram.epochs.now()));
         let is_stored = self.touch(&mut core, key);
         // No client has read it.
@@ -342,9 +350,9 @@ impl Store {
         self.core.lock().partly_pinned.contains(&file)
     }
 
-    fn pin_pending(core: &mut Core, file: u128, is_wanted: impl Fn(&ChunkKey) -> bool) {
-        for (key, pending) in core.pending.iter_mut().filter(|(key, _)| key.file == file) {
-            let (pinned, bytes, sum) = (is_wanted(key), footprint(pending.bytes.len()), core.pending_pinned);
+    fn pin_pending(&self, core: &mut Core, file: u128, is_wanted: impl Fn(&ChunkKey) -> bool) {
+        for (key, pending) in self.pending.of_file(file).iter_mut().filter(|(key, _)| key.file == file) {
+            let (pinned, bytes, sum) = (is_wanted(key), pending.footprint(), core.pending_pinned);
             if std::mem::replace(&mut pending.placement.pinned, pinned) != pinned {
                 core.pending_pinned = if pinned { sum + bytes } else { sum.saturating_sub(bytes) };
             }

@@ -6,7 +6,11 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::super::key::{CHUNK_MAX, ChunkKey};
+use crate::{
+    hole,
+    key::{CHUNK_MAX, ChunkKey},
+    parts,
+};
 
 /// The block size. All device I/O is in whole blocks.
 pub const BLOCK: usize = 4096;
@@ -20,6 +24,8 @@ pub(crate) const SEGMENT_HEADER_BLOCKS: u32 = 2;
 pub(crate) const RECORD_HEADER: usize = 128;
 /// Bytes of a summary entry.
 pub(crate) const SUMMARY_ENTRY: usize = 64;
+/// The payload of a hole. Its record has the key of a part without blocks, which release 0.3.0 keeps but never reads.
+pub(super) const HOLE_PAYLOAD: &[u8] = &[0];
 /// Maximum keys in one tombstone list, which must fit in one block.
 pub(crate) const TOMBSTONES_MAX: usize = (BLOCK - RECORD_HEADER) / KEY_BYTES;
 
@@ -335,7 +341,7 @@ pub struct Record {
     pub sequence: u64,
     /// The chunk concerned. Records about a whole file use only `file`.
     pub key: ChunkKey,
-    /// Bytes of payload.
+    /// Bytes of payload, or `hole::LENGTH`.
     pub length: u32,
     /// The export to which the chunk is charged.
     pub export: u64,
@@ -361,7 +367,23 @@ impl Record {
         if self.kind == RecordKind::Chunk { chunk_blocks(self.length) } else { 2 }
     }
 
-    fn check(self) -> Result<Self, DecodeError> {
+    pub(crate) fn payload_bytes(&self) -> usize {
+        if self.length == hole::LENGTH { HOLE_PAYLOAD.len() } else { self.length as usize }
+    }
+
+    /// The index and the length on the device.
+    fn encoded(&self) -> (u32, u32) {
+        let index = if self.length == hole::LENGTH { parts::empty_part(self.key.index) } else { self.key.index };
+        (index, self.payload_bytes() as u32)
+    }
+
+    /// Checks the fields as they are on the device, and reverses [`Record::encoded`].
+    fn decoded(self) -> Result<Self, DecodeError> {
+        let index = parts::locate(self.key.index).0;
+        let hole = Self { key: ChunkKey { index, ..self.key }, length: hole::LENGTH, ..self };
+        if self.kind == RecordKind::Chunk && hole.encoded() == (self.key.index, self.length) {
+            return Ok(hole);
+        }
         let bound = match self.kind {
             RecordKind::Chunk => CHUNK_MAX,
             RecordKind::TombstoneList => TOMBSTONES_MAX * KEY_BYTES,
@@ -379,8 +401,9 @@ impl Record {
         out.extend_from_slice(&self.sequence.to_le_bytes());
         out.extend_from_slice(&self.key.file.to_le_bytes());
         out.extend_from_slice(&self.key.version.to_le_bytes());
-        out.extend_from_slice(&self.key.index.to_le_bytes());
-        out.extend_from_slice(&self.length.to_le_bytes());
+        let (index, length) = self.encoded();
+        out.extend_from_slice(&index.to_le_bytes());
+        out.extend_from_slice(&length.to_le_bytes());
         out.extend_from_slice(&self.export.to_le_bytes());
         out.extend_from_slice(&self.expires.to_le_bytes());
         out.extend_from_slice(&[self.kind as u8, u8::from(self.pinned) | u8::from(copy) << 1]);
@@ -409,7 +432,7 @@ impl Record {
         let (kind, flags) = (RecordKind::decode(fields.u8()?)?, fields.u8()?);
         let payload_hash = Fields(bytes.get(112..).ok_or(DecodeError::Damaged)?).u64()?;
         let record = Self { kind, pinned: flags & 1 != 0, sequence, key, length, export, expires };
-        Ok(RecordHeader { record: record.check()?, payload_hash, copy: flags & 2 != 0 })
+        Ok(RecordHeader { record: record.decoded()?, payload_hash, copy: flags & 2 != 0 })
     }
 }
 
@@ -424,7 +447,8 @@ pub struct RecordHeader {
 
 /// Blocks of a chunk's record.
 pub(crate) fn chunk_blocks(length: u32) -> u32 {
-    u32::try_from((RECORD_HEADER + length as usize).div_ceil(BLOCK)).expect("24 bits of length")
+    let length = Record { length, ..CHUNK_RECORD_DEFAULTS }.payload_bytes();
+    u32::try_from((RECORD_HEADER + length).div_ceil(BLOCK)).expect("24 bits of length")
 }
 
 /// A summary entry: a record and its position in its segment.
@@ -442,8 +466,9 @@ impl SummaryEntry {
         out.extend_from_slice(&self.block.to_le_bytes());
         out.extend_from_slice(&[record.kind as u8, u8::from(record.pinned)]);
         out.extend_from_slice(&[0; 2]);
-        out.extend_from_slice(&record.key.index.to_le_bytes());
-        out.extend_from_slice(&record.length.to_le_bytes());
+        let (index, length) = record.encoded();
+        out.extend_from_slice(&index.to_le_bytes());
+        out.extend_from_slice(&length.to_le_bytes());
         out.extend_from_slice(&record.key.file.to_le_bytes());
         out.extend_from_slice(&record.key.version.to_le_bytes());
         out.extend_from_slice(&record.export.to_le_bytes());
@@ -462,7 +487,7 @@ impl SummaryEntry {
         let export = fields.u64()?;
         let expires = u32::try_from(fields.u64()?).map_err(|_| DecodeError::Damaged)?;
         let sequence = fields.u64()?;
-        let record = Record { kind, pinned: flags & 1 != 0, sequence, key, length, export, expires }.check()?;
+        let record = Record { kind, pinned: flags & 1 != 0, sequence, key, length, export, expires }.decoded()?;
         Ok(Self { block, record })
     }
 }

@@ -18,13 +18,13 @@ use super::{
     aligned::AlignedBuffer,
     index::Chunk,
     layout::{
-        BLOCK, RECORD_HEADER, Record, RecordKind, SEGMENT_HEADER_BLOCKS, SegmentHeader, SummaryEntry, Superblock,
-        chunk_blocks, summary_blocks,
+        BLOCK, HOLE_PAYLOAD, RECORD_HEADER, Record, RecordKind, SEGMENT_HEADER_BLOCKS, SegmentHeader, SummaryEntry,
+        Superblock, chunk_blocks, summary_blocks,
     },
     medium::Medium,
     pieces,
 };
-use crate::key::CHUNK_MAX;
+use crate::{hole, key::CHUNK_MAX};
 
 /// Batch size in blocks. Devices are fastest with large writes, and a larger batch would only add latency.
 const BATCH_BLOCKS: usize = 1024;
@@ -210,6 +210,7 @@ impl Log {
         }
         let at = self.batch.used * BLOCK;
         let memory = &mut self.batch.buffer[at..at + blocks as usize * BLOCK];
+        let payload = if record.length == hole::LENGTH { HOLE_PAYLOAD } else { payload };
         let hash = xxh3_64(payload);
         if record.kind == RecordKind::Chunk {
             encode_record(memory, &record.encode(uuid, open.sealed.tag, hash, false), payload);
@@ -254,6 +255,7 @@ impl Log {
                 Commit::TombstoneList(count) => self.written_tombstones += count,
             }
         }
+        store.update_view(&core);
         Ok(())
     }
 
@@ -355,10 +357,12 @@ impl super::Core {
         if !self.has_ticket(&record.key, ticket) {
             return;
         }
-        if let Some(pending) = self.take_pending(&record.key) {
-            let pinned = pending.placement.pinned;
+        let pending = self.pending.of_file(record.key.file).get(&record.key).map(|it| (it.placement.pinned, it.uses));
+        if let Some((pinned, uses)) = pending {
             let chunk = Chunk::new(record.key.index, block, record.length, pinned, record.expires);
-            self.index.insert(&record.key, record.export, chunk.stored(epoch, pending.uses));
+            // In this order, a lookup without the store's lock finds one of the two.
+            self.index.insert(&record.key, record.export, chunk.stored(epoch, uses));
+            self.take_pending(&record.key);
         }
     }
 

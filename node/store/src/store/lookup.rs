@@ -1,50 +1,40 @@
 //! Looks up, reads and verifies chunks, and drops corrupt ones.
 //!
-//! The lock is not held during a device read. The chunk enters RAM only in a critical section that finds its location
+//! A lookup takes the store's lock only to change something, and never during a device read. The chunk enters RAM only in a critical section that finds its location
 //! unchanged.
 
 use std::{collections::HashMap, ops::Range, sync::Arc};
 
 use bytes::Bytes;
+use forebay_percore::Sharded;
 use parking_lot::Mutex;
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::OnceCell;
 
 use super::{
     Core, Store, index,
     medium::{Medium, ReadError},
 };
 use crate::{
-    CONCURRENT_READS_MAX,
+    hole::hole,
     inherited::{Inherited, MARKER_INDEX},
     key::{ChunkKey, Fill, Placement, Present, Tier},
 };
 
 type SharedRead = Arc<OnceCell<Option<(Bytes, Tier)>>>;
 
-/// The device reads in flight.
-#[derive(Debug)]
-pub(super) struct Reads {
-    permits: Arc<Semaphore>,
-    /// Reads of whole chunks, by key and block.
-    shared: Mutex<HashMap<(ChunkKey, u32), SharedRead>>,
-}
-
-impl Default for Reads {
-    fn default() -> Self {
-        Self { permits: Arc::new(Semaphore::new(CONCURRENT_READS_MAX)), shared: Mutex::default() }
-    }
-}
+/// The reads of whole chunks in flight, by key and block.
+pub(super) type Reads = Sharded<Mutex<HashMap<(ChunkKey, u32), SharedRead>>>;
 
 /// A caller's share in a read. The read is unlisted once it is complete, or its last caller is cancelled.
 struct Share<'a> {
-    reads: &'a Reads,
+    reads: &'a Mutex<HashMap<(ChunkKey, u32), SharedRead>>,
     at: (ChunkKey, u32),
     read: SharedRead,
 }
 
 impl Drop for Share<'_> {
     fn drop(&mut self) {
-        let mut shared = self.reads.shared.lock();
+        let mut shared = self.reads.lock();
         let read = std::mem::take(&mut self.read);
         let is_over = read.initialized() || Arc::strong_count(&read) == 2;
         if is_over && shared.get(&self.at).is_some_and(|listed| Arc::ptr_eq(listed, &read)) {
@@ -66,29 +56,32 @@ pub struct OnDevice;
 
 impl Store {
     fn look_up(&self, key: &ChunkKey, is_use: bool) -> Lookup {
-        self.look_up_in(&mut self.core.lock(), key, is_use)
-    }
-
-    fn look_up_in(&self, core: &mut Core, key: &ChunkKey, is_use: bool) -> Lookup {
-        if core.has_timed_out {
-            return Lookup::Missing;
-        }
-        let now = (self.limits.clock)();
-        if let Some(pending) = core.pending.get(key) {
+        let (view, now) = (self.view.read(), (self.limits.clock)());
+        let Some(medium) = &view.medium else { return Lookup::Missing };
+        if let Some(pending) = self.pending.of_file(key.file).get(key) {
             let expired = pending.placement.expires.is_some_and(|at| at <= now);
             return if expired { Lookup::Missing } else { Lookup::InMemory(pending.bytes.clone()) };
         }
-        let (Some(chunk), Some(medium)) = (core.index.find(key), core.medium.clone()) else { return Lookup::Missing };
+        let Some(chunk) = view.table.find(key) else { return Lookup::Missing };
+        let found = if chunk.is_hole() { Lookup::InMemory(hole()) } else { Lookup::OnDevice(medium.clone(), chunk) };
+        drop(view);
         if chunk.expired(now) {
-            // The record holds the expiry time too, so no tombstone is needed.
-            core.index.remove(key);
-            self.metrics.evicted_ttl.increment(1);
+            self.drop_expired(key, now);
             return Lookup::Missing;
         }
         if is_use {
-            self.touch(core, key);
+            self.record_device_read(key, chunk);
         }
-        Lookup::OnDevice(medium, chunk)
+        found
+    }
+
+    /// The record holds the expiry time too, so no tombstone is needed.
+    fn drop_expired(&self, key: &ChunkKey, now: u64) {
+        let index = &mut self.core.lock().index;
+        if index.find(key).is_some_and(|chunk| chunk.expired(now)) {
+            index.remove(key);
+            self.metrics.evicted_ttl.increment(1);
+        }
     }
 
     /// Returns the chunk if it is waiting to be written, `Ok(None)` on a miss, or `Err` if it needs [`Store::read`].
@@ -107,29 +100,29 @@ impl Store {
             Lookup::InMemory(bytes) => return Some((bytes, Tier::Ram)),
             Lookup::OnDevice(_, chunk) => (key, chunk.block),
         };
-        let share = Share { reads: &self.reads, at, read: self.reads.shared.lock().entry(at).or_default().clone() };
+        let reads = self.reads.of(key.file);
+        let share = Share { reads, at, read: reads.lock().entry(at).or_default().clone() };
         let read = async || match self.ram.peek(&key) {
             // A read that has just ended has promoted the chunk.
             Some(bytes) => Some((bytes, Tier::Ram)),
-            None => self.on_thread(move |store| store.read_as(&key, fill)).await,
+            None => {
+                let store = Arc::clone(self);
+                self.on_thread(move || store.read_as(&key, fill)).await
+            }
         };
         share.read.get_or_init(read).await.clone()
     }
 
     /// Reads a range of a stored chunk without promoting it. `None` unless that is cheaper than reading all of it.
     pub(crate) async fn get_part(self: &Arc<Self>, key: ChunkKey, range: Range<usize>) -> Option<Bytes> {
-        let (medium, chunk) = {
-            let core = &mut *self.core.lock();
-            let Lookup::OnDevice(medium, chunk) = self.look_up_in(core, &key, false) else { return None };
-            match chunk.length() as usize {
-                length if range.is_empty() || range.end > length || range.len() > length / 4 => return None,
-                ..=super::SMALL_CHUNK_MAX => _ = self.touch(core, &key),
-                _ => self.record_part_read(core, &key),
-            }
-            (medium, chunk)
-        };
-        let part = self.on_thread(move |_| medium.read_part(&key, &chunk, &range)).await?;
-        self.core.lock().index.find(&key).is_some_and(|now| now.block == chunk.block).then_some(part)
+        let Lookup::OnDevice(medium, chunk) = self.look_up(&key, false) else { return None };
+        match chunk.length() as usize {
+            length if range.is_empty() || range.end > length || range.len() > length / 4 => return None,
+            ..=super::SMALL_CHUNK_MAX => self.record_device_read(&key, chunk),
+            _ => self.record_part_read(&key, chunk),
+        }
+        let part = self.on_thread(move || medium.read_part(&key, &chunk, &range)).await?;
+        self.view.read().table.find(&key).is_some_and(|now| now.block == chunk.block).then_some(part)
     }
 
     /// Reads a chunk without counting a use or promoting it.
@@ -139,7 +132,7 @@ impl Store {
             Lookup::InMemory(bytes) => return Some(bytes),
             Lookup::OnDevice(medium, chunk) => (medium, chunk),
         };
-        let (read, medium) = self.on_thread(move |_| Some((medium.read_chunk(&key, &chunk), medium))).await?;
+        let (read, medium) = self.on_thread(move || Some((medium.read_chunk(&key, &chunk), medium))).await?;
         let mut core = self.core.lock();
         core.medium.as_ref().filter(|now| Arc::ptr_eq(now, &medium) && !core.has_timed_out)?;
         core.index.find(&key).filter(|now| now.block == chunk.block)?;
@@ -151,24 +144,8 @@ impl Store {
     }
 
     /// Runs a device read on a blocking thread. `None` also if the store stalls.
-    async fn on_thread<T: Send + 'static>(
-        self: &Arc<Self>,
-        read: impl FnOnce(&Self) -> Option<T> + Send + 'static,
-    ) -> Option<T> {
-        if self.inline.is_some() {
-            return read(self);
-        }
-        let store = Arc::clone(self);
-        let read = async {
-            let permit = Arc::clone(&self.reads.permits).acquire_owned().await.ok()?;
-            let read = move || {
-                let _permit = permit;
-                read(&store)
-            };
-            // A join error means that the runtime is shutting down or the read panicked. Both count as a miss.
-            tokio::task::spawn_blocking(read).await.ok()?
-        };
-        self.unless_stalled(read).await?
+    async fn on_thread<T: Send + 'static>(&self, read: impl FnOnce() -> Option<T> + Send + 'static) -> Option<T> {
+        if self.inline.is_some() { read() } else { self.unless_stalled(self.readers.run(read)).await?? }
     }
 
     /// Reads and verifies a chunk, and promotes it to RAM. Blocks on device I/O.
@@ -223,12 +200,11 @@ impl Store {
 
     /// Returns the tier of a pending or indexed chunk. Does not consult the RAM tier.
     pub fn contains(&self, key: &ChunkKey) -> Option<Tier> {
-        let core = self.core.lock();
         let now = (self.limits.clock)();
-        if let Some(pending) = core.pending.get(key) {
+        if let Some(pending) = self.pending.of_file(key.file).get(key) {
             return pending.placement.expires.is_none_or(|at| at > now).then_some(Tier::Ram);
         }
-        core.index.find(key).filter(|chunk| !chunk.expired(now)).map(|_| Tier::Nvme)
+        self.view.read().table.find(key).filter(|chunk| !chunk.expired(now)).map(|_| Tier::Nvme)
     }
 
     /// Reads the stored markers into the table. Blocks on device I/O.
@@ -248,19 +224,16 @@ impl Store {
     }
 
     pub(crate) fn length_of(&self, key: &ChunkKey) -> Option<u32> {
-        self.core.lock().index.find(key).map(|chunk| chunk.length())
+        self.view.read().table.find(key).map(|chunk| chunk.length())
     }
 
     /// The indices within a range that are on the device, in the file and version of `key`.
     pub(crate) fn indices_within(&self, key: &ChunkKey, indices: Range<u32>) -> Vec<u32> {
-        let core = self.core.lock();
-        let chunks = core.index.of_version(key);
-        let [from, to] = [indices.start, indices.end].map(|index| chunks.partition_point(|it| it.index() < index));
-        chunks[from..to].iter().map(index::Chunk::index).collect()
+        self.view.read().table.indices_within(key, indices)
     }
 
     pub(crate) fn versions(&self, file: u128) -> Vec<u64> {
-        self.core.lock().index.versions(file).collect()
+        self.view.read().table.versions(file)
     }
 
     /// The pending and indexed chunks of one file version.
@@ -271,7 +244,9 @@ impl Store {
         let mut found: Vec<Present> = on_device
             .map(|(key, chunk)| Present { index: key.index, tier: Tier::Nvme, length: chunk.length() })
             .collect();
-        for (key, pending) in core.pending.iter().filter(|(key, _)| key.file == file && key.version == version) {
+        for (key, pending) in
+            self.pending.of_file(file).iter().filter(|(key, _)| key.file == file && key.version == version)
+        {
             let length = u32::try_from(pending.bytes.len()).unwrap_or(u32::MAX);
             found.push(Present { index: key.index, tier: Tier::Ram, length });
         }

@@ -76,6 +76,9 @@ impl Medium {
     /// # Errors
     /// See [`ReadError`]. A chunk whose segment has been reused since the lookup is reported as corrupt.
     pub(crate) fn read_chunk(&self, key: &ChunkKey, chunk: &Chunk) -> Result<Bytes, ReadError> {
+        if chunk.is_hole() {
+            return Ok(crate::hole::hole());
+        }
         let slot = self.superblock.slot_of(chunk.block).ok_or(ReadError::Corrupt)?;
         let tag = self.tag(slot);
         let buffer = self.device.read(u64::from(chunk.block), chunk.blocks() as usize).map_err(ReadError::Io)?;

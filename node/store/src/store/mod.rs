@@ -6,7 +6,8 @@
 //! * [`watchdog`] ends the waits for a device that hangs.
 //! * [`recovery`] rebuilds the index at startup.
 //!
-//! One lock protects [`Core`], and is never held across I/O or an await. These invariants hold under it:
+//! One lock protects [`Core`], and is never held across I/O or an await. Lookups need only the [`View`] and the shards of
+//! their file. These invariants hold under the lock:
 //!
 //! * A chunk that is neither pending nor indexed reappears after a restart only with the content last stored under its
 //!   key. A replaced or removed chunk has a later tombstone in the log, or `unsynced` counts one that is not durable
@@ -22,6 +23,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use forebay_percore::{ReadMostly, Sharded};
 use index::Index;
 use layout::{BLOCK, Record, RecordKind, chunk_blocks};
 pub use lookup::OnDevice;
@@ -31,6 +33,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use watchdog::{FAIL_AFTER, STALL_AFTER, Watchdog};
 
 use super::{
+    hole::stored_length,
     key::{ChunkKey, Placement},
     metrics::CacheMetrics,
     ram::Ram,
@@ -53,6 +56,7 @@ mod pieces;
 mod pin_labels;
 mod policy;
 mod quota;
+mod readers;
 mod reclaim;
 mod recovery;
 mod signature;
@@ -93,6 +97,57 @@ struct Pending {
     uses: index::Uses,
 }
 
+impl Pending {
+    fn footprint(&self) -> u64 {
+        footprint(stored_length(&self.bytes) as usize)
+    }
+}
+
+/// The pending chunks, by file. They change only under the store's lock.
+#[derive(Debug, Default)]
+struct PendingChunks(Sharded<Mutex<HashMap<ChunkKey, Pending>>>);
+
+impl PendingChunks {
+    /// Those of a file, among others.
+    fn of_file(&self, file: u128) -> MutexGuard<'_, HashMap<ChunkKey, Pending>> {
+        self.0.of(file).lock()
+    }
+
+    fn contains(&self, key: &ChunkKey) -> bool {
+        self.of_file(key.file).contains_key(key)
+    }
+}
+
+/// The part of [`Core`] that every lookup needs, and that rarely changes.
+struct View {
+    table: Arc<index::Table>,
+    /// `None` while the device must not be read.
+    medium: Option<Arc<Medium>>,
+    is_healthy: bool,
+    is_full: bool,
+    has_wrapped: bool,
+}
+
+impl View {
+    fn of(core: &Core) -> Self {
+        Self {
+            table: core.index.table.clone(),
+            medium: core.medium.clone().filter(|_| !core.has_timed_out),
+            is_healthy: core.health == Health::Healthy,
+            is_full: core.is_full(),
+            has_wrapped: core.has_wrapped,
+        }
+    }
+
+    /// The medium is replaced only together with the index.
+    fn is_of(&self, core: &Core) -> bool {
+        Arc::ptr_eq(&self.table, &core.index.table)
+            && self.medium.is_some() == (core.medium.is_some() && !core.has_timed_out)
+            && (self.is_healthy, self.is_full, self.has_wrapped)
+                == (core.health == Health::Healthy, core.is_full(), core.has_wrapped)
+    }
+}
+
 /// A job for the writer thread.
 enum Job {
     /// Write a pending chunk, if it still has this ticket.
@@ -115,7 +170,7 @@ enum Health {
 struct Core {
     index: Index,
     medium: Option<Arc<Medium>>,
-    pending: HashMap<ChunkKey, Pending>,
+    pending: Arc<PendingChunks>,
     pending_pinned: u64,
     queue: VecDeque<Job>,
     /// The tickets of admitted chunks that are neither queued nor deferred yet. A removal withdraws them.
@@ -150,9 +205,9 @@ struct Core {
 
 impl Core {
     fn take_pending(&mut self, key: &ChunkKey) -> Option<Pending> {
-        let pending = self.pending.remove(key)?;
+        let pending = self.pending.of_file(key.file).remove(key)?;
         if pending.placement.pinned {
-            self.pending_pinned = self.pending_pinned.saturating_sub(footprint(pending.bytes.len()));
+            self.pending_pinned = self.pending_pinned.saturating_sub(pending.footprint());
         }
         Some(pending)
     }
@@ -167,7 +222,7 @@ impl Core {
     }
 
     fn has_ticket(&self, key: &ChunkKey, ticket: u64) -> bool {
-        self.pending.get(key).is_some_and(|pending| pending.ticket == ticket)
+        self.pending.of_file(key.file).get(key).is_some_and(|pending| pending.ticket == ticket)
     }
 
     /// Schedules a tombstone for a key that has left the index.
@@ -178,7 +233,7 @@ impl Core {
 
     /// Whether the key could reappear after a restart unless a tombstone is written.
     fn needs_tombstone(&self, key: &ChunkKey) -> bool {
-        self.unsynced > 0 || self.pending.contains_key(key) || self.index.find(key).is_some()
+        self.unsynced > 0 || self.pending.contains(key) || self.index.find(key).is_some()
     }
 }
 
@@ -203,6 +258,9 @@ pub struct Limits {
 /// The NVMe tier, shared by callers and the writer thread.
 pub struct Store {
     core: Mutex<Core>,
+    /// Written under the lock of `core`. A reader must not take that lock.
+    view: ReadMostly<View>,
+    pending: Arc<PendingChunks>,
     wake: Condvar,
     /// Set if the store has no threads. It takes the place of `wake`.
     inline: Option<tokio::sync::Notify>,
@@ -221,6 +279,7 @@ pub struct Store {
     /// This store's row in the gauges.
     row: usize,
     reads: lookup::Reads,
+    readers: readers::Readers,
 }
 
 impl std::fmt::Debug for Store {
@@ -271,7 +330,14 @@ impl Store {
         self.watchdog.exceeds(STALL_AFTER)
     }
 
+    fn update_view(&self, core: &Core) {
+        if !self.view.read().is_of(core) {
+            *self.view.write() = View::of(core);
+        }
+    }
+
     fn wake(&self, core: MutexGuard<'_, Core>) {
+        self.update_view(&core);
         drop(core);
         match &self.inline {
             Some(inline) => inline.notify_one(),
@@ -336,6 +402,7 @@ impl Store {
     /// Returns the usage totals, the capacity and queued bytes, and whether the store is degraded.
     pub fn snapshot(&self) -> Snapshot {
         let core = self.core.lock();
+        self.update_view(&core);
         let free = self.queue_space.available_permits() as u64;
         let deferred = u64::from(admit::DEFERRED_BLOCKS) - self.deferred_space.available_permits() as u64;
         let received = u64::from(exchange::TRANSFER_BLOCKS) - self.transfer_space.available_permits() as u64;

@@ -247,6 +247,7 @@ impl Log {
                     if expired { &metrics.evicted_ttl } else { &metrics.evicted_capacity }.increment(1);
                 }
             }
+            store.update_view(&core);
         }
         self.sealed.pop_front();
         self.free.push_back(slot);

@@ -10,6 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use forebay_percore::{ReadMostly, Sharded, time::timeout};
 use parking_lot::Mutex;
 
 use super::{aligned::AlignedBuffer, device::Device};
@@ -23,8 +24,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The device calls that are running.
 #[derive(Debug, Default)]
 pub(crate) struct Watchdog {
-    /// The last call's number, and the start of each running call by its number.
-    calls: Mutex<(u64, BTreeMap<u64, Instant>)>,
+    /// For some threads: the last call's number, and the start of each running call by its number.
+    calls: Sharded<Mutex<(u64, BTreeMap<u64, Instant>)>>,
+    /// No running call began earlier. While that is recent, the calls need not be examined.
+    earliest: ReadMostly<Option<Instant>>,
 }
 
 impl Watchdog {
@@ -35,14 +38,23 @@ impl Watchdog {
 
     /// Whether a call has been running for `limit`.
     pub(crate) fn exceeds(&self, limit: Duration) -> bool {
-        self.calls.lock().1.first_key_value().is_some_and(|(_, began)| began.elapsed() >= limit)
+        let (now, known) = (Instant::now(), *self.earliest.read());
+        if known.is_some_and(|earliest| now < earliest + limit) {
+            return false;
+        }
+        let oldest = self.calls.iter().filter_map(|calls| calls.lock().1.values().next().copied());
+        let earliest = oldest.fold(now, Instant::min);
+        if known != Some(earliest) {
+            *self.earliest.write() = Some(earliest);
+        }
+        now >= earliest + limit
     }
 
     /// Waits for `work`, unless a device call runs for `limit` first.
     pub(crate) async fn within<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
         let mut work = std::pin::pin!(work);
         while !self.exceeds(limit) {
-            if let Ok(result) = tokio::time::timeout(POLL_INTERVAL, &mut work).await {
+            if let Ok(result) = timeout(POLL_INTERVAL, &mut work).await {
                 return Some(result);
             }
         }
@@ -63,21 +75,23 @@ impl Watchdog {
     }
 
     pub(super) fn run<T>(&self, call: impl FnOnce() -> T) -> T {
+        let calls = self.calls.own();
         let number = {
-            let (last, running) = &mut *self.calls.lock();
+            let (last, running) = &mut *calls.lock();
             *last += 1;
             running.insert(*last, Instant::now());
             *last
         };
         let result = call();
-        self.calls.lock().1.remove(&number);
+        calls.lock().1.remove(&number);
         result
     }
 
     /// Makes the running calls older.
     #[cfg(test)]
     pub(crate) fn advance(&self, time: Duration) {
-        self.calls.lock().1.values_mut().for_each(|began| *began -= time);
+        self.calls.iter().for_each(|calls| calls.lock().1.values_mut().for_each(|began| *began -= time));
+        *self.earliest.write() = None;
     }
 }
 

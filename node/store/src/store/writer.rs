@@ -12,12 +12,13 @@ use std::{
     time::{Duration, Instant},
 };
 
+use forebay_percore::ReadMostly;
 use forebay_telemetry::panics::permanent_thread;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Notify, Semaphore};
 
 use super::{
-    Core, Health, Job, Limits, Snapshot, Store,
+    Core, Health, Job, Limits, Snapshot, Store, View,
     layout::{BLOCK, CHUNK_RECORD_DEFAULTS, Record, RecordKind, Superblock, TOMBSTONES_MAX, encode_keys},
     log::{Commit, FREE_TARGET, Log, usable_bytes},
     medium::Medium,
@@ -27,6 +28,7 @@ use super::{
     watchdog::Watchdog,
 };
 use crate::{
+    hole::stored_length,
     key::ChunkKey,
     metrics::{CacheMetrics, Row},
     ram::Ram,
@@ -139,7 +141,7 @@ impl Writer {
         let core = Core {
             index: recovered.index,
             medium: Some(Arc::clone(&recovered.log.medium)),
-            pending: HashMap::new(),
+            pending: Arc::default(),
             pending_pinned: 0,
             queue,
             deferred: Default::default(),
@@ -163,6 +165,8 @@ impl Writer {
         };
         ram.epochs.add_capacity(usable_bytes(&recovered.log.medium.superblock));
         let store = Arc::new(Store {
+            view: ReadMostly::new(View::of(&core)),
+            pending: core.pending.clone(),
             core: Mutex::new(core),
             wake: Condvar::new(),
             inline,
@@ -177,6 +181,7 @@ impl Writer {
             row: metrics.add_row(),
             metrics,
             reads: Default::default(),
+            readers: Default::default(),
         });
         store.publish();
         store.charge_index();
@@ -313,7 +318,7 @@ impl Writer {
             core.health = Health::Degraded;
         }
         let dropped = (std::mem::take(&mut core.index), core.medium.take(), core.queue.drain(..).collect::<Vec<_>>());
-        let pending = std::mem::take(&mut core.pending);
+        let pending: Vec<_> = core.pending.0.iter().map(|shard| std::mem::take(&mut *shard.lock())).collect();
         (core.pending_pinned, core.has_wrapped) = (0, false);
         (core.deferred, core.held) = Default::default();
         core.pinned_files.values_mut().for_each(|written| *written = 0);
@@ -321,6 +326,7 @@ impl Writer {
         core.has_missed_removal |= core.unsynced > 0 && core.removals != core.synced_removals;
         let is_abandoned = core.has_missed_removal;
         (core.unsynced, core.has_timed_out) = (0, false);
+        self.store.update_view(&core);
         drop(core);
         self.store.publish();
         if is_abandoned {
@@ -386,6 +392,7 @@ impl Writer {
         let chunks = index.usage().chunks;
         (core.index, core.medium, core.health) = (index, Some(Arc::clone(&log.medium)), Health::Healthy);
         (core.has_wrapped, core.has_missed_removal) = (log.free.len() <= FREE_TARGET, false);
+        self.store.update_view(&core);
         drop(core);
         (self.log, self.quotas) = (Some(log), Quotas::default());
         tracing::info!(chunks, "NVMe store recovered");
@@ -395,12 +402,12 @@ impl Writer {
 impl Store {
     /// The record and data of a pending chunk, if its ticket still matches.
     fn pending_record(&self, key: &ChunkKey, ticket: u64) -> Option<(Record, bytes::Bytes)> {
-        let core = self.core.lock();
-        let pending = core.pending.get(key).filter(|pending| pending.ticket == ticket)?;
+        let pending = self.pending.of_file(key.file);
+        let pending = pending.get(key).filter(|pending| pending.ticket == ticket)?;
         let record = Record {
             key: *key,
             pinned: pending.placement.pinned,
-            length: u32::try_from(pending.bytes.len()).ok()?,
+            length: stored_length(&pending.bytes),
             export: pending.placement.export,
             expires: pending.placement.expires.map_or(0, |at| u32::try_from(at).unwrap_or(u32::MAX).max(1)),
             ..CHUNK_RECORD_DEFAULTS

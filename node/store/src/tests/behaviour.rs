@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::{cache_on, content, durable, formatted, key, opener, options, superblock, without_ram};
-use crate::{Cache, CacheOptions, Placement, Removed, Tier, ram::weight_of};
+use crate::{Cache, CacheOptions, Placement, Removed, Tier, weight::weight_of};
 
 #[tokio::test]
 async fn a_chunk_is_in_ram_at_once_and_on_the_device_after_a_flush() {

@@ -5,7 +5,7 @@ use std::sync::{Arc, atomic::Ordering};
 use bytes::Bytes;
 
 use super::{Rng, cache_on, durable, formatted, key, options, superblock};
-use crate::{Cache, CacheOptions, ChunkKey, Claim, FORECAST_SIZES, Fill, Placement, Tier, ram::weight_of};
+use crate::{Cache, CacheOptions, ChunkKey, Claim, FORECAST_SIZES, Fill, Placement, Tier, weight::weight_of};
 
 /// Chunks of one block in a store of 32 segments, and how many of them it holds.
 static DATA: [u8; 3000] = [7; 3000];

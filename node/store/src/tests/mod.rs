@@ -22,6 +22,7 @@ mod device;
 mod devices;
 mod files;
 mod full;
+mod holes;
 mod kill;
 mod measure;
 mod parts;

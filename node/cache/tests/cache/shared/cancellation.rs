@@ -76,7 +76,7 @@ async fn rename_until(cached: Arc<CachedSource>, dirs: [Arc<CachedFile>; 2], unt
     let (by, mut longest, mut from) = (superuser(), Duration::ZERO, 0);
     while Instant::now() < until {
         let began = Instant::now();
-        while let Err(error) = cached.rename(&by, (&dirs[from], b"file"), (&dirs[1 - from], b"file"), None).await {
+        while let Err(error) = crate::rename(&cached, &by, (&dirs[from], b"file"), (&dirs[1 - from], b"file")).await {
             assert_eq!(error, SourceError::Unavailable);
         }
         longest = longest.max(began.elapsed());

@@ -326,6 +326,7 @@ impl Cluster {
             ((id, Topic::Invalidation), coherence.invalidation_handler()),
             ((id, Topic::Expiry), coherence.expiry_handler()),
             ((id, Topic::Inheritance), coherence.inheritance_handler()),
+            ((id, Topic::Links), coherence.links_handler()),
         ]);
         self.net.chunks.lock().unwrap().insert(id, chunks);
         let (view, views) = watch::channel(Some(Arc::new(view)));

@@ -86,7 +86,7 @@ async fn lookup_overtaken_by_rename_is_not_cached() {
     let change = async {
         eventually("the lookup is executed", || cluster.upstream.reply_delay.lock().unwrap().is_none()).await;
         tokio::time::sleep(MUTATION_AT).await;
-        writer.cached.rename(&by, (&writer.root, b"file3"), (&writer.root, b"moved"), None).await.unwrap();
+        crate::rename(&writer.cached, &by, (&writer.root, b"file3"), (&writer.root, b"moved")).await.unwrap();
         owner.cached.attributes(&by, &owner.root).await.unwrap();
         reader.cached.attributes(&by, &reader.root).await.unwrap();
     };

@@ -182,7 +182,7 @@ impl Client {
         let begin = self.now();
         let name = format!("name{number}");
         let (old, new) = ((&self.root, fresh.as_bytes()), (&self.root, name.as_bytes()));
-        let done = self.cached.rename(&by, old, new, None).await;
+        let done = crate::rename(&self.cached, &by, old, new).await;
         self.record(Register::Name(number), begin, value, true, done.is_ok());
     }
 

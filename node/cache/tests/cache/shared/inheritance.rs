@@ -57,7 +57,7 @@ async fn run(node: &Member, command: &str) {
         "ln f g" => drop(cached.link(&user, &lookup(b"f").await, root, b"g").await.unwrap()),
         "mv g h" => {
             lookup(b"g").await;
-            cached.rename(&user, (root, b"g"), (root, b"h"), None).await.unwrap();
+            crate::rename(cached, &user, (root, b"g"), (root, b"h")).await.unwrap();
         }
         "rm h" => {
             cached.attributes(&user, &lookup(b"h").await).await.unwrap();

@@ -10,6 +10,7 @@ mod fetching;
 mod growth;
 mod histories;
 mod inheritance;
+mod links;
 mod outside_writers;
 mod parts;
 mod pnfs;

@@ -61,7 +61,7 @@ async fn acknowledged_mutation_is_visible_at_every_node() {
         let member = cluster.node(u64::from(number) % 3 + 1);
         let renamed = format!("renamed{number}");
         let root = &member.root;
-        member.cached.rename(&by, (root, name.as_bytes()), (root, renamed.as_bytes()), None).await.unwrap();
+        crate::rename(&member.cached, &by, (root, name.as_bytes()), (root, renamed.as_bytes())).await.unwrap();
         for node in 1..=3 {
             let member = cluster.node(node);
             let old = member.cached.lookup(&by, &member.root, name.as_bytes()).await.map(|file| file.id());

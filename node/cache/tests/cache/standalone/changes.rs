@@ -122,7 +122,7 @@ async fn create_rename_link_and_remove_update_dentries() {
     assert_eq!(bench.lookup("a").await.unwrap_err(), SourceError::Errno(libc::ENOENT));
     let file = create(&bench, "a").await;
     assert_eq!(bench.lookup("a").await.unwrap().id(), file.id());
-    bench.cached.rename(&who, (&root, b"a"), (&root, b"b"), None).await.unwrap();
+    crate::rename(&bench.cached, &who, (&root, b"a"), (&root, b"b")).await.unwrap();
     assert_eq!(bench.lookup("a").await.unwrap_err(), SourceError::Errno(libc::ENOENT));
     assert_eq!(bench.lookup("b").await.unwrap().id(), file.id());
     bench.cached.link(&who, &file, &root, b"c").await.unwrap();
@@ -141,7 +141,7 @@ async fn rename_over_existing_name_resolves_to_new_file() {
     bench.files.put("new", "new data");
     assert_eq!(bench.cat("old").await, "old data");
     assert_eq!(bench.cat("new").await, "new data");
-    bench.cached.rename(&who, (&root, b"new"), (&root, b"old"), None).await.unwrap();
+    crate::rename(&bench.cached, &who, (&root, b"new"), (&root, b"old")).await.unwrap();
     assert_eq!(bench.cat("old").await, "new data");
     assert_eq!(bench.lookup("new").await.unwrap_err(), SourceError::Errno(libc::ENOENT));
 }

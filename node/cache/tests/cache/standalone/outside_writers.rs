@@ -40,7 +40,7 @@ async fn rename_does_not_reuse_a_dentry_of_a_directory_that_changed_at_the_sourc
             bench.files.rename("work/shot", "work/shot.bak");
             bench.files.put("work/shot", "final");
         }
-        bench.cached.rename(&who, (&from, b"shot"), (&to, b"new"), None).await.unwrap();
+        crate::rename(&bench.cached, &who, (&from, b"shot"), (&to, b"new")).await.unwrap();
         let found = bench.cached.lookup(&who, &to, b"new").await.unwrap();
         assert_eq!(bench.read(&found, 0, 100).await, if linked { "draft" } else { "final" }, "{target_directory}");
         let old = bench.cached.lookup(&who, &from, b"shot").await;

@@ -4,6 +4,7 @@ use std::{ops::ControlFlow, sync::atomic::Ordering, time::Duration};
 
 use forebay_cache::{CachedOptions, Consistency, Policy};
 use forebay_fixtures::{apply, superuser, user};
+use forebay_vfs::volume::{Evidence, NameIn, Object, Resolved, Volume as _};
 use forebay_vfs::{SetAttributes, SourceError};
 
 use crate::standalone::Bench;
@@ -214,8 +215,12 @@ async fn open_rename_target_is_silly_renamed_even_without_dentry() {
     );
     x.unwrap();
     y.unwrap();
-    let done = bench.cached.rename(&who, (&bench.root, b"a"), (&bench.root, b"b"), Some(&open)).await.unwrap();
-    assert!(done.2.is_some(), "the open target must be silly-renamed");
+    let (root, [a, b]): (std::sync::Arc<dyn Object>, _) = (bench.root.clone(), ["a", "b"].map(bytes::Bytes::from));
+    let target = Resolved { object: Some(open.clone()), evidence: Evidence::Recent };
+    let to = NameIn { resolved: Some(&target), ..NameIn::new(&root, &b) };
+    let volume = forebay_cache::CachedVolume(bench.cached.clone());
+    let done = volume.rename(&who, NameIn::new(&root, &a), to, &|_| true).await.unwrap();
+    assert!(done.replaced.is_some(), "the open target must stay usable");
     assert_eq!(bench.cached.read(&who, &open, 0, 10).await.unwrap().0, "old");
 }
 

@@ -153,7 +153,7 @@ async fn rename_moves_a_dentry_unless_a_ctime_may_hide_its_replacement() {
         sleep(Duration::from_millis(if is_settled { 70_000 } else { 1_100 })).await;
         bench.cached.access(&superuser(), &bench.root).await.unwrap();
         bench.lookup("old").await.unwrap();
-        bench.cached.rename(&superuser(), (&bench.root, b"old"), (&bench.root, b"new"), None).await.unwrap();
+        crate::rename(&bench.cached, &superuser(), (&bench.root, b"old"), (&bench.root, b"new")).await.unwrap();
         assert_eq!(
             bench.cached.lookup_now(&superuser(), &bench.root, b"new").is_some(),
             is_moved,

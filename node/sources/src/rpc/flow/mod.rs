@@ -18,15 +18,13 @@ use std::{
     time::Duration,
 };
 
+use forebay_percore::time::timeout;
 use forebay_vfs::{
     ObjectId, SourceError,
     remote::{Purpose, SourceLoad},
 };
 use parking_lot::Mutex;
-use tokio::{
-    sync::oneshot,
-    time::{Instant, timeout},
-};
+use tokio::{sync::oneshot, time::Instant};
 
 use self::estimate::Estimate;
 use super::lanes::{Lane, SMALL_READ};
@@ -282,10 +280,6 @@ impl Flow {
         let is_prompt = estimate.on_reply(lane, latency, has_queue, now);
         lookup.into_iter().for_each(|latency| estimate.on_lookup(latency, now));
         is_prompt
-    }
-
-    pub(crate) fn round_trip(&self) -> Duration {
-        self.0.lock().estimate.round_trip()
     }
 
     pub(crate) fn load(&self) -> SourceLoad {
