@@ -12,7 +12,7 @@ use forebay_vfs::acl::{PosixAcl, PosixAcls};
 
 use super::{
     mutations::resolve_to_mutate,
-    object::{attributes_of, failed, resolve},
+    object::{attributes_of, failed, resolve, revalidated, revalidated_attributes},
 };
 use crate::{
     files::Node,
@@ -42,7 +42,8 @@ async fn get(cx: &mut Context<'_>, file: &FileHandle, mask: u32) -> Result<(Opti
         Node::File(file) => ops::acl::get_posix(cx, file).await?,
         Node::Pseudo(_) => PosixAcls::new(PosixAcl::of_mode(attributes.mode), None),
     };
-    Ok((Some(attributes), acls.to_nfsacl(mask, (attributes.uid, attributes.gid)).ok_or(Status::Io)?))
+    let acls = acls.to_nfsacl(mask, (attributes.uid, attributes.gid)).ok_or(Status::Io)?;
+    Ok((Some(revalidated(cx, attributes)), acls))
 }
 
 async fn set(cx: &mut Context<'_>, file: &FileHandle, acls: &Acls) -> Result<Option<Fattr>, Status> {
@@ -51,5 +52,5 @@ async fn set(cx: &mut Context<'_>, file: &FileHandle, acls: &Acls) -> Result<Opt
     let mode = object.attributes(cx.caller).await?.mode;
     ops::acl::update_posix(cx, object, |current| current.updated(acls, mode)).await?;
     cx.began = Instant::now();
-    Ok(attributes_of(cx, &node).await.ok())
+    Ok(revalidated_attributes(cx, &node).await.ok())
 }

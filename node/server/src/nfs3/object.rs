@@ -1,12 +1,12 @@
 //! Helpers for all procedures: filehandle resolution and post-operation attributes.
 
 use forebay_proto::{
-    nfs3::{self, Failed, Fattr, FileHandle, WccAttr, WccData},
+    nfs3::{self, Failed, Fattr, FileHandle, FileType, WccAttr, WccData},
     nfs4::{ChangeInfo, NfsTime, Status},
     xdr::Opaque,
 };
 use forebay_vfs::{
-    FileAttributes, FileKind, SourceError, Time,
+    FileAttributes, SourceError, Time,
     volume::{MaxAge, caching::Stateless},
 };
 
@@ -77,34 +77,36 @@ pub async fn attributes_of(cx: &Context<'_>, node: &Node) -> Result<Fattr, Statu
 }
 
 /// The caller and the object, if that is a directory for which it may have a provisional ctime.
-fn holder(cx: &Context<'_>, node: &Node) -> Option<Holder> {
-    let Node::File(node) = node else { return None };
-    (node.kind() == FileKind::Directory && nfs3_sender(cx) == Stateless::Nfs3).then(|| (cx.caller.address, node.key()))
+fn holder(cx: &Context<'_>, &Fattr { kind, fsid, fileid, .. }: &Fattr) -> Option<Holder> {
+    (kind == FileType::Directory && nfs3_sender(cx) == Stateless::Nfs3).then_some((cx.caller.address, fsid, fileid))
 }
 
-/// As [`attributes_of`], for a GETATTR or LOOKUP, with which the client revalidates the object.
+/// As [`attributes_of`], for a reply. See [`revalidated`].
 pub(super) async fn revalidated_attributes(cx: &Context<'_>, node: &Node) -> Result<Fattr, Status> {
-    Ok(revalidated(cx, node, attributes_of(cx, node).await?))
+    Ok(revalidated(cx, attributes_of(cx, node).await?))
 }
 
-fn revalidated(cx: &Context<'_>, node: &Node, attributes: Fattr) -> Fattr {
-    let Some(holder) = holder(cx, node) else { return attributes };
+/// Attributes as they are sent. The client revalidates the object with them, which may end a provisional ctime.
+pub(super) fn revalidated(cx: &Context<'_>, attributes: Fattr) -> Fattr {
+    let Some(holder) = holder(cx, &attributes) else { return attributes };
     Fattr { changed: cx.server.provisional_ctimes.revalidate(holder, attributes.changed, cx.began), ..attributes }
 }
 
 /// Returns optional post-operation attributes, if that needs no waiting and would not end a provisional ctime.
 pub fn cached_attributes(cx: &Context<'_>, node: &Node) -> Option<Fattr> {
     let attributes = converted(cx, node, |file| file.attributes_cached(cx.began))?;
-    let is_held = holder(cx, node).is_some_and(|it| cx.server.provisional_ctimes.is_held(it, attributes.changed));
+    let is_held =
+        holder(cx, &attributes).is_some_and(|it| cx.server.provisional_ctimes.is_held(it, attributes.changed));
     (!is_held).then_some(attributes)
 }
 
 /// As [`cached_attributes`], for a directory that was listed after `cookie`.
 pub(super) fn listed_attributes(cx: &Context<'_>, node: &Node, cookie: u64) -> Option<Fattr> {
     if cookie == 0
-        && let Some((holder, attributes)) = holder(cx, node).zip(last_attributes(node))
+        && let Some(attributes) = converted(cx, node, |_| last_attributes(node).map(Ok))
+        && let Some(holder) = holder(cx, &attributes)
     {
-        cx.server.provisional_ctimes.on_listing(holder, wire(attributes.changed));
+        cx.server.provisional_ctimes.on_listing(holder, attributes.changed);
     }
     cached_attributes(cx, node)
 }
@@ -136,7 +138,7 @@ fn converted(
 
 /// Returns the WCC data after a mutation, without pre-operation attributes.
 pub async fn wcc(cx: &Context<'_>, node: &Node) -> WccData {
-    WccData { before: None, after: attributes_of(cx, node).await.ok() }
+    WccData { before: None, after: revalidated_attributes(cx, node).await.ok() }
 }
 
 /// A directory that is about to be mutated.
@@ -160,7 +162,7 @@ impl Before {
     pub(super) async fn wcc(&self, cx: &Context<'_>, change: Option<ChangeInfo>) -> WccData {
         let after = attributes_of(cx, &self.node).await.ok();
         let adjacent = change.zip(after).and_then(|(change, after)| self.adjacent(cx, change, after));
-        adjacent.unwrap_or_else(|| WccData { before: None, after: after.map(|it| revalidated(cx, &self.node, it)) })
+        adjacent.unwrap_or_else(|| WccData { before: None, after: after.map(|it| revalidated(cx, it)) })
     }
 
     /// The WCC data, if the source has shown no other change between the attributes before and `after`.
@@ -174,7 +176,7 @@ impl Before {
         if !change.atomic || (change.before, change.after) != changes {
             let Node::File(node) = &self.node else { return None };
             let last = node.volume().as_cache()?.last_mutation(&*node.file)?;
-            let holder = holder(cx, &self.node).filter(|_| last == changes && change.before != change.after)?;
+            let holder = holder(cx, &after).filter(|_| last == changes && change.before != change.after)?;
             ctimes = cx.server.provisional_ctimes.around(holder, ctimes, cx.began)?;
         }
         let before = WccAttr { size: before.size, modified: wire(before.modified), changed: ctimes[0] };

@@ -170,17 +170,17 @@ async fn entries(cx: &Context<'_>, node: &Node, args: &ReadDirPlusArgs) -> Resul
         Err(Status::TooSmall) if !entries.is_empty() => return Ok(Page { entries, eof: false }),
         listed => listed?,
     };
-    entries.extend(listed.entries.into_iter().map(entry));
+    entries.extend(listed.entries.into_iter().map(|listed| entry(cx, listed)));
     Ok(Page { entries, eof: listed.eof })
 }
 
-fn entry(listed: four::Entry) -> EntryPlus {
+fn entry(cx: &Context<'_>, listed: four::Entry) -> EntryPlus {
     let four::Entry { cookie, name, attributes } = listed;
     let attrs = Attributes::from_fattr(&attributes).ok().filter(|attrs| attrs.rdattr_error == Some(Status::Ok));
     let Some(mut attrs) = attrs else {
         return EntryPlus { fileid: UNKNOWN_FILEID, name, cookie, attributes: None, file: None };
     };
     let file = attrs.filehandle.take().and_then(|handle| Opaque::new(handle.into_bytes()));
-    let attributes = convert::fattr(&attrs);
+    let attributes = super::object::revalidated(cx, convert::fattr(&attrs));
     EntryPlus { fileid: attributes.fileid.max(UNKNOWN_FILEID), name, cookie, attributes: Some(attributes), file }
 }

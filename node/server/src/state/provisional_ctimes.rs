@@ -15,8 +15,6 @@ use std::{
 use forebay_proto::nfs3::NfsTime;
 use quick_cache::{UnitWeighter, sync::Cache};
 
-use super::StateKey;
-
 const ENTRIES_MAX: u64 = 32 << 10;
 /// Each mutation postpones the client's revalidation, so a series of them keeps its names only for Linux's `acdirmin`.
 const SERIES_MAX: Duration = Duration::from_secs(30);
@@ -24,8 +22,8 @@ const SERIES_MAX: Duration = Duration::from_secs(30);
 /// as with `nocto`, therefore keeps the provisional ctime for this long.
 const LISTED_MAX: Duration = Duration::from_secs(3_600);
 
-/// A client's address and a directory.
-pub(crate) type Holder = (IpAddr, StateKey);
+/// A client's address, and the fsid and fileid of a directory.
+pub(crate) type Holder = (IpAddr, u64, u64);
 
 #[derive(Clone, Copy, Debug)]
 struct Held {
@@ -92,7 +90,7 @@ impl ProvisionalCtimes {
 mod tests {
     use super::*;
 
-    const HOLDER: Holder = (IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), StateKey(1));
+    const HOLDER: Holder = (IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 1, 2);
 
     fn at(seconds: u32) -> NfsTime {
         NfsTime { seconds, nanoseconds: seconds % 2 }

@@ -240,6 +240,25 @@ async fn nfs3_reply_has_pre_operation_attributes_only_if_nothing_else_changed_th
 }
 
 #[apply(in_virtual_time)]
+async fn ctime_of_a_directory_stays_as_its_parents_listing_has_shown_it_to_an_nfs3_client() {
+    let (lab, running) = start(DEFAULT, RW).await;
+    running.upstreams[0].is_not_atomic.store(true, Relaxed);
+    lab.files().put("dir/old", "");
+    let (client, root) = version3(&running).await;
+    let dir = client.call::<nfs3::Lookup>(dir_op(&root, "dir")).await.unwrap().file;
+    sleep(A_WHILE).await;
+    assert!(client.create(&dir, "new").await.directory.before.is_some());
+    let list = async |directory| {
+        let args =
+            nfs3::ReadDirPlusArgs { directory, cookie: 0, verifier: [0; 8], directory_count: 4096, max_count: 4096 };
+        client.call::<nfs3::ReadDirPlus>(args).await.unwrap().entries.0
+    };
+    let listed = list(root).await.into_iter().find(|entry| entry.name.as_bytes() == "dir").unwrap();
+    list(dir.clone()).await;
+    assert_eq!(client.call::<nfs3::GetAttr>(dir).await.unwrap().changed, listed.attributes.unwrap().changed);
+}
+
+#[apply(in_virtual_time)]
 async fn nfs3_client_keeps_its_names_across_changes_that_are_not_atomic_until_it_revalidates() {
     let (lab, running) = start(DEFAULT, RW).await;
     running.upstreams[0].is_not_atomic.store(true, Relaxed);
@@ -252,6 +271,7 @@ async fn nfs3_client_keeps_its_names_across_changes_that_are_not_atomic_until_it
         assert_eq!(created.before.map(|before| before.changed), Some(known), "{name}");
         known = created.after.unwrap().changed;
         assert_eq!(client.call::<nfs3::Lookup>(dir_op(&root, name)).await.unwrap().directory, None);
+        assert!(client.call::<nfs3::acl::GetAcl>((root.clone(), nfs3::acl::ALL)).await.is_err());
     }
     let revalidated = ctime().await;
     assert_ne!(revalidated, known, "another change may have hidden behind those");
