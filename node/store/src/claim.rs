@@ -10,6 +10,7 @@ pub(crate) const HOT_USES: u8 = 3;
 pub struct StoredChunk {
     pub key: ChunkKey,
     pub length: u32,
+    pub is_hole: bool,
     pub export: u64,
     pub expires: Option<u64>,
     /// Its recent uses, up to 7. The number halves whenever a quarter of the stores' capacity has been used.

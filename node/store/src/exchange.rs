@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::{
     CHUNK_MAX, Cache, ChunkKey, Placement,
     claim::{Claim, StoredChunk},
-    hole, parts,
+    hole,
     store::index::{COUNT_MAX, HALF_LIFE},
 };
 
@@ -106,8 +106,7 @@ impl Cache {
             store.renew_claim(&key, claim);
             return false;
         }
-        // Release 0.3.0 takes the record of a hole for a part without blocks.
-        !parts::locate(key.index).1.is_empty() && self.stores.home(&key).is_some_and(|it| it.uses_for(claim).is_some())
+        self.stores.home(&key).is_some_and(|it| it.uses_for(claim).is_some())
     }
 
     /// Writes a chunk that [`Cache::wants`] to a store, and not to RAM. Of the file's other versions it replaces only

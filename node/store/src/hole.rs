@@ -1,6 +1,7 @@
 //! Holes: chunks of zeros that take no memory, and one block of a store. Readers get them like any other chunk.
 //!
-//! In memory a hole is a reference to the one buffer of zeros. [`layout`](crate::store::layout) has its record.
+//! In memory a hole is a reference to the one buffer of zeros. Records and offers describe it as a part without blocks, for
+//! which release 0.3.0 finds no use.
 
 use std::sync::LazyLock;
 
@@ -8,7 +9,7 @@ use bytes::Bytes;
 
 use crate::{
     ChunkKey,
-    parts::{BLOCK, DIVISIBLE_MAX},
+    parts::{BLOCK, DIVISIBLE_MAX, FIRST_PART, locate},
 };
 
 /// Only whole chunks are holes.
@@ -18,7 +19,17 @@ pub(crate) const LENGTH: u32 = (1 << 24) - 1;
 
 static ZEROS: LazyLock<Box<[u8]>> = LazyLock::new(|| vec![0; BYTES as usize].into());
 
-pub(crate) fn hole() -> Bytes {
+/// The index that stands for a hole at this chunk.
+pub fn index_of(chunk: u32) -> u32 {
+    FIRST_PART | chunk << 8 | 15 << 4
+}
+
+/// Reverses [`index_of`].
+pub fn chunk_of(index: u32) -> Option<u32> {
+    Some(locate(index).0).filter(|chunk| index_of(*chunk) == index)
+}
+
+pub fn hole() -> Bytes {
     Bytes::from_static(&ZEROS)
 }
 

@@ -26,7 +26,7 @@ mod claim;
 mod epochs;
 mod exchange;
 mod fetch_memory;
-mod hole;
+pub mod hole;
 mod inherited;
 pub mod key;
 pub mod metrics;

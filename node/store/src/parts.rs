@@ -125,11 +125,6 @@ fn part_key(chunk: ChunkKey, run: Blocks) -> ChunkKey {
     ChunkKey { index: FIRST_PART | chunk.index << 8 | run.hull().start << 4 | (run.hull().end - 1), ..chunk }
 }
 
-/// The index of a chunk's part without blocks, which nothing looks up.
-pub(crate) fn empty_part(chunk: u32) -> u32 {
-    FIRST_PART | chunk << 8 | 15 << 4
-}
-
 /// The index of the chunk, and the blocks, that the index of a part or of a chunk stands for.
 pub fn locate(index: u32) -> (u32, Blocks) {
     match index.checked_sub(FIRST_PART) {

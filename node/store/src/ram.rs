@@ -460,10 +460,10 @@ impl Ram {
         versions
     }
 
-    /// All cached chunks.
+    /// All cached chunks, except holes.
     pub fn all(&self) -> Vec<ResidentChunk> {
         let resident = |(key, entry): (ChunkKey, Entry)| {
-            let length = u32::try_from(entry.bytes.len()).ok()?;
+            let length = u32::try_from(entry.bytes.len()).ok().filter(|_| !is_hole(&entry.bytes))?;
             Some(ResidentChunk { key, length, expires: (entry.expires != 0).then_some(entry.expires) })
         };
         self.cache.iter().filter_map(resident).collect()

@@ -25,7 +25,7 @@ use forebay_cluster::{
 };
 use forebay_coherence::coherence::Coherence;
 use forebay_meta::state::NodeId;
-use forebay_store::{Cache, ChunkKey, Claim, Placement, ResidentChunk, StoredChunk};
+use forebay_store::{Cache, ChunkKey, Claim, Placement, ResidentChunk, StoredChunk, hole};
 use futures_util::{StreamExt as _, future::join_all, stream};
 use metrics::{Counter, counter};
 use parking_lot::Mutex;
@@ -56,6 +56,7 @@ const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_
 struct Offered {
     file: u128,
     version: u64,
+    /// For a hole, the index that stands for it and [`HOLE_BYTES`]. The receiver fetches nothing.
     index: u32,
     length: u32,
     export: u64,
@@ -65,6 +66,8 @@ struct Offered {
     idle: u16,
 }
 
+/// What a hole takes of a store.
+const HOLE_BYTES: u32 = forebay_store::store::layout::BLOCK as u32;
 /// The claim of a chunk of a node without NVMe. The receiver keeps it in RAM too.
 const IN_RAM: u8 = 4;
 
@@ -75,6 +78,7 @@ fn claims(idle: u16) -> [Claim; 4] {
 impl Offered {
     fn new(chunk: &StoredChunk, claim: Claim) -> Self {
         let (ChunkKey { file, version, index }, &StoredChunk { length, export, expires, .. }) = (chunk.key, chunk);
+        let (index, length) = if chunk.is_hole { (hole::index_of(index), HOLE_BYTES) } else { (index, length) };
         let idle = if let Claim::ReadOnce { idle } | Claim::Reused { idle } = claim { idle } else { 0 };
         let claim = claims(idle).iter().position(|known| *known == claim).unwrap_or(0) as u8;
         Self { file, version, index, length, export, expires, claim, idle }
@@ -89,7 +93,7 @@ impl Offered {
     }
 
     fn key(&self) -> ChunkKey {
-        ChunkKey { file: self.file, version: self.version, index: self.index }
+        ChunkKey { file: self.file, version: self.version, index: hole::chunk_of(self.index).unwrap_or(self.index) }
     }
 }
 
@@ -334,7 +338,8 @@ impl Transfers {
         if !is_wanted {
             return Some(0);
         }
-        let bytes = match self.cache.peek(&key) {
+        let is_hole = key.index != chunk.index;
+        let bytes = match is_hole.then(hole::hole).or_else(|| self.cache.peek(&key)) {
             Some(bytes) => bytes,
             None => match self.peers.fetch_offered(from, self.coherence.epoch(), key, chunk.length.into()).await {
                 PeerFetch::Here(bytes) => {
@@ -345,7 +350,7 @@ impl Transfers {
                 fetched => return (fetched == PeerFetch::Miss).then_some(0),
             },
         };
-        if bytes.len() == chunk.length as usize {
+        if is_hole || bytes.len() == chunk.length as usize {
             let placement =
                 Placement { export: chunk.export, durable: claim.is_some(), pinned: false, expires: chunk.expires };
             match claim {

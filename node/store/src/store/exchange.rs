@@ -47,6 +47,7 @@ impl Store {
             let describe = |key, export, chunk: &Chunk| StoredChunk {
                 key,
                 length: chunk.length(),
+                is_hole: chunk.is_hole(),
                 export,
                 expires: (chunk.expires != 0).then_some(chunk.expires.into()),
                 uses: chunk.uses(now) as u8,

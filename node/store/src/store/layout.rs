@@ -9,7 +9,6 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::{
     hole,
     key::{CHUNK_MAX, ChunkKey},
-    parts,
 };
 
 /// The block size. All device I/O is in whole blocks.
@@ -24,8 +23,6 @@ pub(crate) const SEGMENT_HEADER_BLOCKS: u32 = 2;
 pub(crate) const RECORD_HEADER: usize = 128;
 /// Bytes of a summary entry.
 pub(crate) const SUMMARY_ENTRY: usize = 64;
-/// The payload of a hole. Its record has the key of a part without blocks, which release 0.3.0 keeps but never reads.
-pub(super) const HOLE_PAYLOAD: &[u8] = &[0];
 /// Maximum keys in one tombstone list, which must fit in one block.
 pub(crate) const TOMBSTONES_MAX: usize = (BLOCK - RECORD_HEADER) / KEY_BYTES;
 
@@ -368,21 +365,21 @@ impl Record {
     }
 
     pub(crate) fn payload_bytes(&self) -> usize {
-        if self.length == hole::LENGTH { HOLE_PAYLOAD.len() } else { self.length as usize }
+        if self.length == hole::LENGTH { 0 } else { self.length as usize }
     }
 
     /// The index and the length on the device.
     fn encoded(&self) -> (u32, u32) {
-        let index = if self.length == hole::LENGTH { parts::empty_part(self.key.index) } else { self.key.index };
+        let index = if self.length == hole::LENGTH { hole::index_of(self.key.index) } else { self.key.index };
         (index, self.payload_bytes() as u32)
     }
 
     /// Checks the fields as they are on the device, and reverses [`Record::encoded`].
     fn decoded(self) -> Result<Self, DecodeError> {
-        let index = parts::locate(self.key.index).0;
-        let hole = Self { key: ChunkKey { index, ..self.key }, length: hole::LENGTH, ..self };
-        if self.kind == RecordKind::Chunk && hole.encoded() == (self.key.index, self.length) {
-            return Ok(hole);
+        if (self.kind, self.length) == (RecordKind::Chunk, 0)
+            && let Some(index) = hole::chunk_of(self.key.index)
+        {
+            return Ok(Self { key: ChunkKey { index, ..self.key }, length: hole::LENGTH, ..self });
         }
         let bound = match self.kind {
             RecordKind::Chunk => CHUNK_MAX,

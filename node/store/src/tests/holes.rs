@@ -47,6 +47,5 @@ async fn record_of_a_hole_is_a_part_without_blocks() {
     without_ram(&device).admit(key(1, 5), vec![0; MIB].into(), durable(), Fill::Warm).await;
     let header = &device.bytes()[18 * BLOCK..][..RECORD_HEADER];
     let [index, length] = [64, 68].map(|at| u32::from_le_bytes(header[at..at + 4].try_into().unwrap()));
-    assert_eq!((parts::locate(index), length), ((5, Blocks::NONE), 1));
-    assert!(!without_ram(&device).wants(&key(1, index), Claim::Reused { idle: 0 }));
+    assert_eq!((parts::locate(index), length), ((5, Blocks::NONE), 0));
 }

@@ -116,6 +116,18 @@ async fn hot_chunk_stays_protected_at_its_copy_holder_and_until_its_stripe_owner
     }
 }
 
+#[tokio::test]
+async fn hole_moves_without_a_fetch_and_counts_as_its_block() {
+    let [(_first, _, sender), (_second, _, receiver)] = [node(), node()];
+    let (key, placement) = (chunk(5).key(), Placement { durable: true, ..Placement::default() });
+    sender.cache.receive(key, vec![0; 1 << 20].into(), placement, Claim::Reused { idle: 0 }).await;
+    sender.cache.flush().await.unwrap();
+    let offered = sender.offers().flatten().next().unwrap();
+    assert_eq!(receiver.receive(NodeId(2), offered).await, Some(sender.cache.stats().nvme.bytes));
+    receiver.cache.flush().await.unwrap();
+    assert!(receiver.cache.get(&key).await.unwrap().0 == vec![0; 1 << 20]);
+}
+
 /// Peers that accept every offer after a delay, and answer nothing else.
 #[derive(Clone, Copy)]
 struct Receivers {
