@@ -67,8 +67,9 @@ struct Run {
     change: u64,
     /// Another change came just before the last one, so the next verification would probably fail.
     is_contended: bool,
-    /// The lookups of missing names.
+    /// The recent lookups of missing names, and the time of the first. They pay for one listing.
     misses: usize,
+    first_miss: Option<Instant>,
     names: Option<Arc<Names>>,
     /// When the directory was last listed, for this run or an earlier one.
     listed: Option<Instant>,
@@ -174,7 +175,7 @@ impl CachedSource {
         let is_missing = || {
             let run = self.runs.0.get(&dir.key()).unwrap_or_default();
             let is_unlisted = |names: &Arc<Names>| {
-                self.is_listing_recent(&run)
+                self.is_within_timeout(run.listed)
                     && names.is_complete.load(Acquire)
                     && !names.hashes.lock().contains(&folded(name))
             };
@@ -189,18 +190,23 @@ impl CachedSource {
     }
 
     /// A listing serves for a limited time, because a change may hide behind each mutation.
-    fn is_listing_recent(&self, run: &Run) -> bool {
-        run.listed.is_some_and(|at| at.elapsed() < self.policy().min_timeout(FileKind::Directory))
+    fn is_within_timeout(&self, since: Option<Instant>) -> bool {
+        since.is_some_and(|at| at.elapsed() < self.policy().min_timeout(FileKind::Directory))
     }
 
     /// Counts the lookup of a missing name for a run, and lists the directory in the background if that is due.
     fn on_missing_name(&self, user: &Credentials, dir: &CachedFile) {
         let Some(mut run) = self.runs.0.get(&dir.key()) else { return };
+        if !self.is_within_timeout(run.first_miss) {
+            (run.misses, run.first_miss) = (0, Some(Instant::now()));
+        }
         run.misses += 1;
-        let may_list = !self.policy().min_timeout(FileKind::Directory).is_zero() && self.context.may_speculate();
         let limit = (run.misses * NAMES_PER_MISS).min(NAMES_MAX);
         let may_finish = run.names.iter().any(|names| (1..=limit / 2).contains(&names.abandoned_at.load(Acquire)));
-        if run.misses >= MISSES_MIN && may_list && (may_finish || !self.is_listing_recent(&run)) {
+        if run.misses >= MISSES_MIN
+            && self.context.may_speculate()
+            && (may_finish || !self.is_within_timeout(run.listed))
+        {
             let names = Arc::<Names>::default();
             (run.names, run.listed) = (Some(names.clone()), Some(Instant::now()));
             let (remote, ctx, id) = (self.context.remote.clone(), speculative(user), dir.id());

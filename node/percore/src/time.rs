@@ -10,36 +10,41 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{FutureExt as _, future::Shared};
+use futures_util::FutureExt as _;
 use tokio::{
     task::coop::{Unconstrained, unconstrained},
     time::Instant,
 };
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 /// A new tick is this far ahead. It is replaced when half of that has passed.
 const TICK: Duration = Duration::from_millis(200);
 /// The deadline of a longer timer.
 const NEVER: Duration = Duration::from_secs(30 * 365 * 86_400);
 
-/// A task that has used up its budget must still see its deadline, and must not wake the others of its tick.
+/// A task that has used up its budget must still see its deadline.
 type Timer = Unconstrained<tokio::time::Sleep>;
 
-thread_local!(static NEXT_TICK: RefCell<Option<(Instant, Shared<Timer>)>> = const { RefCell::new(None) });
+thread_local!(static NEXT_TICK: RefCell<Option<(Instant, CancellationToken)>> = const { RefCell::new(None) });
 
 /// The calling thread's tick, if that comes before `deadline`. Only a worker has one, since it never changes its runtime.
-fn tick_before(deadline: Instant) -> Option<Shared<Timer>> {
+fn tick_before(deadline: Instant) -> Option<CancellationToken> {
     let now = crate::adder::is_worker().then(Instant::now)?;
     NEXT_TICK.with_borrow_mut(|next| {
         next.take_if(|(at, _)| *at < now + TICK / 2);
-        let new = || (now + TICK, unconstrained(tokio::time::sleep_until(now + TICK)).shared());
-        let (at, tick) = next.get_or_insert_with(new);
+        let (at, tick) = next.get_or_insert_with(|| {
+            let (at, tick) = (now + TICK, CancellationToken::new());
+            let guard = tick.clone().drop_guard();
+            tokio::spawn(tokio::time::sleep_until(at).map(|()| drop(guard)));
+            (at, tick)
+        });
         (*at < deadline).then(|| tick.clone())
     })
 }
 
 enum Phase {
     New,
-    Tick(Shared<Timer>),
+    Tick(Pin<Box<WaitForCancellationFutureOwned>>),
     Own(Pin<Box<Timer>>),
 }
 
@@ -66,7 +71,9 @@ impl Future for Sleep {
         let own = || Phase::Own(Box::pin(unconstrained(tokio::time::sleep_until(*deadline))));
         loop {
             *phase = match phase {
-                Phase::New => tick_before(*deadline).map_or_else(own, Phase::Tick),
+                Phase::New => {
+                    tick_before(*deadline).map_or_else(own, |tick| Phase::Tick(Box::pin(tick.cancelled_owned())))
+                }
                 Phase::Tick(tick) => {
                     ready!(tick.poll_unpin(context));
                     own()
@@ -119,9 +126,8 @@ mod tests {
         crate::claim_shard();
         let mut waiting = [TICK * 2, Duration::MAX].map(sleep);
         assert!(waiting.iter_mut().all(|timer| timer.now_or_never().is_none()));
-        assert!(
-            matches!(waiting.each_ref().map(|it| &it.phase), [Phase::Tick(one), Phase::Tick(other)] if one.ptr_eq(other))
-        );
+        assert!(waiting.iter().all(|timer| matches!(timer.phase, Phase::Tick(_))));
+        assert_eq!(tokio::runtime::Handle::current().metrics().num_alive_tasks(), 1);
         let time_out = async |(delay, limit)| {
             tokio::time::sleep(TICK * delay / 8).await;
             let (began, limit) = (Instant::now(), TICK * limit / 8);

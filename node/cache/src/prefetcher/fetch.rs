@@ -83,7 +83,7 @@ impl Prefetcher {
             }
         };
         let state = file.state();
-        if state.gone || state.changing > 0 {
+        if !state.has_names() || state.changing > 0 {
             return Needs::NONE;
         }
         let is_hit = |operation| self.attributes.verdict(file, &state, operation, at).is_hit();
@@ -396,8 +396,9 @@ impl Prefetcher {
         let mut wants = Vec::new();
         for other in (position + 1..page.len()).chain(0..position).filter(|other| is_alike(*other)) {
             let Some(sibling) = page.key(other).ok().and_then(|key| table.peek(key)) else { continue };
-            let is_candidate =
-                !sibling.marks.is_fetching() && (!needs.has(Needs::DATA) || sibling.kind() == file.kind());
+            let is_candidate = !sibling.marks.is_fetching()
+                && !sibling.state().is_mutated()
+                && (!needs.has(Needs::DATA) || sibling.kind() == file.kind());
             let missing =
                 if is_candidate { self.wanted(&user, Mechanism::Siblings, &sibling, needs) } else { Needs::NONE };
             // A file that was opened within its attribute timeout is unlikely to be opened again next.
@@ -408,7 +409,8 @@ impl Prefetcher {
             budget = left;
             wants.push((sibling.key().into(), needs));
         }
-        if needs.has(Needs::FRESH) && !wants.is_empty() {
+        // A directory that keeps changing would not stay valid.
+        if needs.has(Needs::FRESH) && !wants.is_empty() && directory.state().version.is_stable() {
             wants.insert(0, (dir, needs - Needs::DATA));
         }
         self.dispatch(user, Mechanism::Siblings, wants).await;

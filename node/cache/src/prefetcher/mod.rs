@@ -8,7 +8,7 @@
 //! * A prefetch carries the credentials of the user whose operation caused it. After a hit that needs no credentials,
 //!   it carries those of the export's latest user.
 //! * A repeated hit costs one atomic load. The state is locked only for a miss, or an object's first use after its
-//!   validation. Such a use is dropped if the state is locked already, so that hits do not queue for it.
+//!   validation.
 
 mod demand;
 mod facts;
@@ -240,9 +240,6 @@ impl Prefetcher {
         {
             // A listing may have revalidated the file, and an open by filehandle does not use the directory.
             ledger.record_use([Item::Listing(page.dir)]);
-        }
-        if !is_miss && self.state.is_locked() {
-            return;
         }
         let Some(acting) = self.acting_user(user) else { return };
         if is_expiring && !earlier.is_empty() {

@@ -222,7 +222,7 @@ impl Scheduler {
 
     /// Picks one of the open connections for a call.
     pub fn choose(&self, links: &[impl Borrow<Arc<Link>>], lane: Lane) -> Option<Arc<Link>> {
-        self.pool.choose(links, lane, || self.state.lock().is_path_free)
+        self.pool.choose(links, lane, || self.state.lock().is_path_free && self.flow.may_outgrow(links.len() - 1))
     }
 }
 

@@ -81,6 +81,19 @@ async fn renames_to_new_names_share_one_listing() {
 }
 
 #[apply(in_virtual_time)]
+async fn occasional_renames_list_nothing() {
+    on_each_node(async |cluster, member| {
+        for number in 0..20 {
+            change(member, &number.to_string(), Some(&format!("{number}.exr")), Basis::Expectation).await.unwrap();
+            sleep(Duration::from_secs(20)).await;
+        }
+        let calls = cluster.upstream.take_calls();
+        assert!(calls.keys().all(|kind| !kind.starts_with("readdir")), "{calls:?}");
+    })
+    .await;
+}
+
+#[apply(in_virtual_time)]
 async fn directory_needs_no_request_between_the_mutations_of_one_node() {
     on_each_node(async |cluster, member| {
         let (volume, root) = (CachedVolume(member.cached.clone()), member.root.clone() as Arc<dyn Object>);

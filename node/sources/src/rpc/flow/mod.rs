@@ -29,6 +29,10 @@ use tokio::{sync::oneshot, time::Instant};
 use self::estimate::Estimate;
 use super::lanes::{Lane, SMALL_READ};
 
+/// Socket buffers do not limit the rate to a nearer server, and each connection takes a reserved port.
+const DISTANT: Duration = Duration::from_millis(5);
+/// In bytes per second. A connection that carries this much may be limited by one core, or as a flow in a cloud's network.
+const CONNECTION_RATE: u64 = 300_000_000;
 /// READs that begin further before read-ahead are taken for those of another reader.
 const REACH: u64 = 8 << 20;
 /// The longest wait for a preceding READ. A client with parallel READs may need the later data first.
@@ -280,6 +284,13 @@ impl Flow {
         let is_prompt = estimate.on_reply(lane, latency, has_queue, now);
         lookup.into_iter().for_each(|latency| estimate.on_lookup(latency, now));
         is_prompt
+    }
+
+    /// Whether this many connections for transfers may be what limits the rate.
+    pub(crate) fn may_outgrow(&self, connections: usize) -> bool {
+        let estimate = &self.0.lock().estimate;
+        estimate.round_trip() >= DISTANT
+            || estimate.carries(Duration::from_secs(1)) >= CONNECTION_RATE * connections as u64
     }
 
     pub(crate) fn load(&self) -> SourceLoad {
