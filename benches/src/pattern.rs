@@ -56,6 +56,13 @@ pub fn first_difference(offset: u64, bytes: &[u8]) -> Option<u64> {
     None
 }
 
+/// Creates a file with one byte in each chunk. It takes little space, and nodes treat it neither as offline nor as holes.
+pub(crate) fn write_sparse(path: &std::path::Path, bytes: u64) -> std::io::Result<()> {
+    let file = std::fs::File::create(path)?;
+    file.set_len(bytes)?;
+    (0..bytes).step_by(1 << 20).try_for_each(|offset| std::os::unix::fs::FileExt::write_all_at(&file, &[1], offset))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -28,6 +28,8 @@ const STALL_TIMEOUT: Duration = Duration::from_millis(400);
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The limit on cached descriptors of files that no client has open, and of directories being listed.
 const OPEN_FILES_MAX: usize = 128;
+/// The size of the pool in `forebay_pages`.
+const PIPES_MAX: usize = 48;
 const MUTATIONS: usize = 4000;
 const CONNECTIONS: usize = 3000;
 /// The slot for mutated calls. Session setup uses the first slot.
@@ -51,7 +53,7 @@ async fn hostile_clients_cause_no_panic_or_resource_leak() {
 
     settle(descriptors.sockets).await;
     let Descriptors { files, pipes, .. } = self::descriptors();
-    assert!(pipes <= descriptors.pipes + 2 * 32, "{pipes} pipe descriptors, {} before", descriptors.pipes);
+    assert!(pipes <= descriptors.pipes + 2 * PIPES_MAX, "{pipes} pipe descriptors, {} before", descriptors.pipes);
     let (opens, _) = running.server.files.counts();
     assert!(files <= descriptors.files + OPEN_FILES_MAX + opens, "{files} files, {} before", descriptors.files);
     let grown = resident().saturating_sub(memory);

@@ -190,7 +190,7 @@ impl Lab {
 
     /// Reads a sparse file that exceeds the nodes' stores by half.
     pub(super) fn fill(&self, Cache { nodes, .. }: &Cache<'_>, store_bytes: u64) -> Result<()> {
-        std::fs::File::create(self.tree.join("filler"))?.set_len(nodes.len() as u64 * store_bytes * 3 / 2)?;
+        crate::pattern::write_sparse(&self.tree.join("filler"), nodes.len() as u64 * store_bytes * 3 / 2)?;
         let plan = load::Plan::new(nodes[0].address, format!("{EXPORT}/filler"), Kind::SequentialRead, Duration::ZERO);
         load::once(&load::Plan { verify: false, ..plan }).map(drop)
     }

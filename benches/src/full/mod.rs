@@ -121,10 +121,7 @@ fn measure(trace: &Trace, nodes: usize, store_bytes: u64) -> Result<Vec<f64>> {
     for (file, size) in trace.sizes.iter().enumerate() {
         let (directory, name) = path_of(file);
         std::fs::create_dir_all(tree.path().join(&directory))?;
-        let path = tree.path().join(directory).join(name);
-        // A file without any block would count as offline, and not be prefetched.
-        std::fs::write(&path, "data")?;
-        std::fs::File::options().write(true).open(path)?.set_len(*size)?;
+        crate::pattern::write_sparse(&tree.path().join(directory).join(name), *size)?;
     }
     std::thread::sleep(STABLE_VERSION_DELAY);
     let source = Server::forebay(tree.path())?;

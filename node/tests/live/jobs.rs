@@ -27,7 +27,7 @@ fn cluster(options: &'static str, cache_mib: u64, files: &[(String, u64)]) -> Fa
     for (name, size) in files {
         let path = farm.home.path().join("tree").join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fs::File::create(path).unwrap().set_len(*size).unwrap();
+        fs::write(path, vec![1; *size as usize]).unwrap();
     }
     (0..3).for_each(|node| start(&mut farm, node, cache_mib));
     farm.wait_for_ring();
@@ -111,7 +111,7 @@ fn files_that_have_just_changed_are_pinned_completely() {
     // Two of the three nodes are not the file owner.
     for node in 0..3 {
         for (name, mib) in [("small", 1), ("large", 8)] {
-            fs::write(tree.join(name), vec![node as u8; (mib * MIB) as usize]).unwrap();
+            fs::write(tree.join(name), vec![1 + node as u8; (mib * MIB) as usize]).unwrap();
             let path = format!("/tree/{name}");
             let text = run(&farm, node, &["pin", &path, "--this-node"]);
             assert!(text.contains("1 pinned") && pinned_mib(&farm)[node] == mib, "{text}{:?}", pinned_mib(&farm));
@@ -181,7 +181,7 @@ fn pin_releases_files_that_were_replaced_or_deleted_also_before_a_restart() {
     let (set, pinned) = (farm.home.path().join("tree/set"), |farm: &Farm| pinned_mib(farm).iter().sum::<u64>());
     run(&farm, 0, &["pin", "/tree/set", "/tree/other"]);
     assert_eq!(pinned(&farm), 15);
-    fs::File::create(set.join("new")).unwrap().set_len(16 * MIB).unwrap();
+    fs::write(set.join("new"), vec![1; 16 << 20]).unwrap();
     fs::rename(set.join("new"), set.join("replaced")).unwrap();
     fs::remove_file(set.join("deleted")).unwrap();
     farm.kill(1);
