@@ -8,8 +8,8 @@
 //! * While the device is healthy no queued write is dropped. [`Cache::insert`] waits when the queue is full.
 //! * The RAM tier stays within its capacity. The write queues and the unread chunks have separate bounds.
 //!
-//! Device reads run on threads of the calling worker. With O_DIRECT a read is one blocking system call,
-//! so threads are cheap, and the thread handoff is negligible for a chunk. A single thread appends to each log.
+//! Device reads run on threads of the calling worker, or on idle ones of another. With O_DIRECT a read is one blocking
+//! system call, so threads are cheap, and the thread handoff is negligible for a chunk. A single thread appends to each log.
 
 use std::{
     collections::{HashMap, HashSet},

@@ -23,6 +23,8 @@ pub(crate) const SEGMENT_HEADER_BLOCKS: u32 = 2;
 pub(crate) const RECORD_HEADER: usize = 128;
 /// Bytes of a summary entry.
 pub(crate) const SUMMARY_ENTRY: usize = 64;
+/// Release 0.3.0 cannot send a record without a payload, so a drain after a rollback would not end.
+pub(super) const HOLE_PAYLOAD: &[u8] = &[0];
 /// Maximum keys in one tombstone list, which must fit in one block.
 pub(crate) const TOMBSTONES_MAX: usize = (BLOCK - RECORD_HEADER) / KEY_BYTES;
 
@@ -365,7 +367,7 @@ impl Record {
     }
 
     pub(crate) fn payload_bytes(&self) -> usize {
-        if self.length == hole::LENGTH { 0 } else { self.length as usize }
+        if self.length == hole::LENGTH { HOLE_PAYLOAD.len() } else { self.length as usize }
     }
 
     /// The index and the length on the device.
@@ -376,7 +378,7 @@ impl Record {
 
     /// Checks the fields as they are on the device, and reverses [`Record::encoded`].
     fn decoded(self) -> Result<Self, DecodeError> {
-        if (self.kind, self.length) == (RecordKind::Chunk, 0)
+        if (self.kind, self.length) == (RecordKind::Chunk, HOLE_PAYLOAD.len() as u32)
             && let Some(index) = hole::chunk_of(self.key.index)
         {
             return Ok(Self { key: ChunkKey { index, ..self.key }, length: hole::LENGTH, ..self });

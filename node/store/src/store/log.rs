@@ -18,8 +18,8 @@ use super::{
     aligned::AlignedBuffer,
     index::Chunk,
     layout::{
-        BLOCK, RECORD_HEADER, Record, RecordKind, SEGMENT_HEADER_BLOCKS, SegmentHeader, SummaryEntry, Superblock,
-        chunk_blocks, summary_blocks,
+        BLOCK, HOLE_PAYLOAD, RECORD_HEADER, Record, RecordKind, SEGMENT_HEADER_BLOCKS, SegmentHeader, SummaryEntry,
+        Superblock, chunk_blocks, summary_blocks,
     },
     medium::Medium,
     pieces,
@@ -210,7 +210,7 @@ impl Log {
         }
         let at = self.batch.used * BLOCK;
         let memory = &mut self.batch.buffer[at..at + blocks as usize * BLOCK];
-        let payload = if record.length == hole::LENGTH { &[] } else { payload };
+        let payload = if record.length == hole::LENGTH { HOLE_PAYLOAD } else { payload };
         let hash = xxh3_64(payload);
         if record.kind == RecordKind::Chunk {
             encode_record(memory, &record.encode(uuid, open.sealed.tag, hash, false), payload);

@@ -42,10 +42,10 @@ async fn warmed_or_received_zeros_take_one_block_and_outlast_laps_and_restarts()
 
 /// That is how release 0.3.0 sees the record after a rollback.
 #[tokio::test]
-async fn record_of_a_hole_is_a_part_without_blocks() {
+async fn record_of_a_hole_is_a_part_without_blocks_that_is_not_empty() {
     let device = formatted(&superblock(600, 4));
     without_ram(&device).admit(key(1, 5), vec![0; MIB].into(), durable(), Fill::Warm).await;
     let header = &device.bytes()[18 * BLOCK..][..RECORD_HEADER];
     let [index, length] = [64, 68].map(|at| u32::from_le_bytes(header[at..at + 4].try_into().unwrap()));
-    assert_eq!((parts::locate(index), length), ((5, Blocks::NONE), 0));
+    assert_eq!((parts::locate(index), length), ((5, Blocks::NONE), 1));
 }
