@@ -20,7 +20,7 @@ use forebay_proto::{
 use super::{
     convert,
     nlm::monitor::check_write,
-    object::{Before, attributes_of, failed, handle, resolve_as, wcc},
+    object::{Before, attributes_of, failed, handle, has_ctime, resolve_as, wcc},
 };
 use crate::{
     files::Node,
@@ -64,7 +64,7 @@ async fn set(cx: &Context<'_>, node: &Node, args: &SetAttrArgs) -> Result<(), St
         check_write(cx).await?;
     }
     if let Some(guard) = args.guard
-        && attributes_of(cx, node).await?.changed != guard
+        && !has_ctime(cx, &attributes_of(cx, node).await?, guard)
     {
         // NFSv4 lacks this status, so it is passed through by number.
         return Err(Status::Unknown(forebay_proto::nfs3::Status::NotSync.number()));

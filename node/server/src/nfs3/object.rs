@@ -81,6 +81,12 @@ fn holder(cx: &Context<'_>, &Fattr { kind, fsid, fileid, .. }: &Fattr) -> Option
     (kind == FileType::Directory && nfs3_sender(cx) == Stateless::Nfs3).then_some((cx.caller.address, fsid, fileid))
 }
 
+/// Whether `ctime` is the object's, or the provisional form of it that the caller has received.
+pub(super) fn has_ctime(cx: &Context<'_>, attributes: &Fattr, ctime: nfs3::NfsTime) -> bool {
+    let sent = holder(cx, attributes).and_then(|it| cx.server.provisional_ctimes.sent(it, attributes.changed));
+    ctime == attributes.changed || Some(ctime) == sent
+}
+
 /// As [`attributes_of`], for a reply. See [`revalidated`].
 pub(super) async fn revalidated_attributes(cx: &Context<'_>, node: &Node) -> Result<Fattr, Status> {
     Ok(revalidated(cx, attributes_of(cx, node).await?))
@@ -96,7 +102,7 @@ pub(super) fn revalidated(cx: &Context<'_>, attributes: Fattr) -> Fattr {
 pub fn cached_attributes(cx: &Context<'_>, node: &Node) -> Option<Fattr> {
     let attributes = converted(cx, node, |file| file.attributes_cached(cx.began))?;
     let is_held =
-        holder(cx, &attributes).is_some_and(|it| cx.server.provisional_ctimes.is_held(it, attributes.changed));
+        holder(cx, &attributes).is_some_and(|it| cx.server.provisional_ctimes.sent(it, attributes.changed).is_some());
     (!is_held).then_some(attributes)
 }
 

@@ -63,9 +63,9 @@ impl ProvisionalCtimes {
         Some([since.map_or(before, |_| provisional(before)), provisional(after)])
     }
 
-    /// Whether the client has the provisional form of this ctime. Optional attributes are then omitted.
-    pub(crate) fn is_held(&self, holder: Holder, ctime: NfsTime) -> bool {
-        self.get(holder, ctime).is_some()
+    /// The provisional form of this ctime, if the client has it. Optional attributes are then omitted.
+    pub(crate) fn sent(&self, holder: Holder, ctime: NfsTime) -> Option<NfsTime> {
+        self.get(holder, ctime).map(|_| provisional(ctime))
     }
 
     /// Records that the client begins to list the directory.
@@ -128,7 +128,7 @@ mod tests {
             }
             assert_eq!(ctimes.revalidate(HOLDER, at(3), now), at(3));
             assert_eq!(ctimes.revalidate(HOLDER, at(2), now + later), if is_true { at(2) } else { sent });
-            assert_eq!(ctimes.is_held(HOLDER, at(2)), !is_true);
+            assert_eq!(ctimes.sent(HOLDER, at(2)), (!is_true).then_some(sent));
         }
     }
 }

@@ -282,6 +282,22 @@ async fn nfs3_client_keeps_its_names_across_changes_that_are_not_atomic_until_it
 }
 
 #[apply(in_virtual_time)]
+async fn provisional_ctime_passes_the_guard_of_setattr_until_the_directory_changes() {
+    let (_lab, running) = start(DEFAULT, RW).await;
+    running.upstreams[0].is_not_atomic.store(true, Relaxed);
+    let (client, root) = version3(&running).await;
+    client.call::<nfs3::GetAttr>(root.clone()).await.unwrap();
+    sleep(A_WHILE).await;
+    let created = client.create(&root, "one").await.directory;
+    assert!(created.before.is_some());
+    let attributes = nfs3::Sattr { mode: Some(0o777), ..nfs3::Sattr::default() };
+    let set = || nfs3::SetAttrArgs { file: root.clone(), attributes, guard: created.after.map(|it| it.changed) };
+    sleep(A_WHILE).await;
+    client.call::<nfs3::SetAttr>(set()).await.unwrap();
+    assert_eq!(client.call::<nfs3::SetAttr>(set()).await.unwrap_err().status, nfs3::Status::NotSync);
+}
+
+#[apply(in_virtual_time)]
 async fn client_keeps_its_names_across_its_own_changes_only_while_the_node_does() {
     let (lab, running) = start(DEFAULT, RW).await;
     running.upstreams[0].is_not_atomic.store(true, Relaxed);
