@@ -198,8 +198,7 @@ impl Facts {
             (state.facts_id_or(self.attributes.next_nonce()), fact.version(&state), of_link)
         };
         let answer = async {
-            // A near source answers about as soon as a node, which may not have the target.
-            if let Some(version) = of_link.filter(|_| !self.context.remote.load().is_near())
+            if let Some(version) = of_link
                 && let Some(target) = self.context.ownership.link_target(file.cluster_key(), version).await
             {
                 return Ok(Answer::Bytes(target));

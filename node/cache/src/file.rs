@@ -550,8 +550,7 @@ impl FileState {
         self.carried_ms = 0;
         // A request in flight may return the previous version: later calls must not join it.
         self.flight = None;
-        // While this node mutates the directory, the change is probably its own.
-        self.end_dentries(if has_changed && self.changing == 0 { DentryCache::clear } else { DentryCache::retire });
+        self.end_dentries(if has_changed { DentryCache::clear } else { DentryCache::retire });
         // A directory that this node has just mutated gets its owner's ID for the same tentative version.
         if has_changed || version.is_stable() || attributes.kind != FileKind::Directory {
             self.clear_access();

@@ -32,7 +32,7 @@ use super::{AccessMask, Credentials, FileAttributes, ObjectId, SourceError, acl:
 pub const ASSUMED_RATE: f64 = 32e6;
 
 /// See [`SourceLoad::is_near`].
-const NEAR: Duration = Duration::from_millis(5);
+pub const NEAR: Duration = Duration::from_millis(5);
 
 /// The machine name in a node's AUTH_SYS credentials, by which a source that is another Forebay recognises it.
 pub const MACHINE_NAME: &str = "forebay";

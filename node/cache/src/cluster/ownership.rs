@@ -160,6 +160,10 @@ impl Ownership for ClusterContext {
     }
 
     async fn link_target(&self, link: FileKey, version: u64) -> Option<Bytes> {
+        // A near source answers about as soon as a node, which may not have the target.
+        if self.source.load().is_near() {
+            return None;
+        }
         self.coherence().link_target(self.source.name(), link, version).await
     }
 

@@ -241,7 +241,7 @@ pub struct Export {
     /// The export as each client network sees it, if they differ. The first that admits a client applies.
     variants: Vec<Arc<Export>>,
     /// Set if the variants have names: the export for a client whose answer has changed since its call was admitted.
-    stranger: Option<Arc<Export>>,
+    fallback: Option<Arc<Export>>,
     pub(crate) metrics: Arc<super::export_metrics::ExportMetrics>,
     /// The table of the namespace that serves the export.
     pub(crate) names: std::sync::OnceLock<Arc<super::name_table::NameTable>>,
@@ -293,7 +293,7 @@ impl Export {
             id: ExportId(NEXT.fetch_add(1, Ordering::Relaxed)),
             server: Arc::new(xxh3_64(authority(&url).as_bytes()).into()),
             variants: Vec::new(),
-            stranger: None,
+            fallback: None,
             name,
             url,
             volume: view(&volume.into(), &options),
@@ -311,8 +311,8 @@ impl Export {
 
     /// An equal export with reference counts of its own.
     pub(super) fn replica(&self) -> Arc<Self> {
-        let (variants, stranger) = (self.variants.iter().map(|it| it.replica()).collect(), self.stranger.clone());
-        Arc::new(Self { variants, stranger, ..self.clone() })
+        let (variants, fallback) = (self.variants.iter().map(|it| it.replica()).collect(), self.fallback.clone());
+        Arc::new(Self { variants, fallback, ..self.clone() })
     }
 
     /// The same export with other options.
@@ -322,7 +322,7 @@ impl Export {
             id: self.id,
             server: self.server.clone(),
             variants: Vec::new(),
-            stranger: None,
+            fallback: None,
             name,
             url,
             options,
@@ -430,8 +430,8 @@ impl Export {
             anonymous_gid: ANONYMOUS,
             ..self.options.clone()
         };
-        let stranger = has_names.then(|| Arc::new(self.with_options(least)));
-        Self { variants: rules.into_iter().map(|rule| Arc::new(self.with_options(rule))).collect(), stranger, ..self }
+        let fallback = has_names.then(|| Arc::new(self.with_options(least)));
+        Self { variants: rules.into_iter().map(|rule| Arc::new(self.with_options(rule))).collect(), fallback, ..self }
     }
 
     fn has(&self, address: IpAddr, name: &Name) -> Option<bool> {
@@ -448,7 +448,7 @@ impl Export {
 
     /// Whether it is known which rule applies to a client, if any.
     pub(crate) fn is_identified(&self, address: IpAddr) -> bool {
-        match self.stranger {
+        match self.fallback {
             Some(_) => {
                 self.variants.iter().map(|rule| rule.admits(address)).find(|it| *it != Some(false)) != Some(None)
             }
@@ -486,7 +486,7 @@ impl Export {
     pub(crate) fn for_client(self: &Arc<Self>, address: IpAddr) -> &Arc<Self> {
         match self.variants.iter().map(|rule| (rule, rule.admits(address))).find(|(_, it)| *it != Some(false)) {
             Some((rule, Some(_))) => rule,
-            _ => self.stranger.as_ref().unwrap_or(self),
+            _ => self.fallback.as_ref().unwrap_or(self),
         }
     }
 
@@ -498,7 +498,7 @@ impl Export {
     pub(crate) fn set_names(&self, names: &Arc<super::name_table::NameTable>, hosts: &Arc<Hosts>) {
         self.names.get_or_init(|| names.clone());
         self.hosts.get_or_init(|| hosts.clone());
-        self.variants.iter().chain(&self.stranger).for_each(|variant| variant.set_names(names, hosts));
+        self.variants.iter().chain(&self.fallback).for_each(|variant| variant.set_names(names, hosts));
     }
 
     pub(crate) fn log_refusal(&self, caller: &Caller) {

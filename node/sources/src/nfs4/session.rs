@@ -257,15 +257,9 @@ impl Session {
 
     /// The connection for a call. Waits if there is none.
     pub async fn link(&self, lane: Lane) -> Result<Arc<Link>, Dead> {
-        let chosen = self.scheduler.choose(&self.links.lock().iter().flatten().collect::<Vec<_>>(), lane);
-        if let Some(link) = chosen.filter(|link| !link.closed.is_cancelled() && !self.dead.is_cancelled()) {
-            return Ok(link);
-        }
         loop {
+            // It is made before the check, so that a connection made in between is not missed.
             let linked = self.linked.notified();
-            tokio::pin!(linked);
-            // Register before checking, so that a connection made in between is not missed.
-            linked.as_mut().enable();
             if self.dead.is_cancelled() {
                 return Err(Dead);
             }

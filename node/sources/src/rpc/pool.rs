@@ -2,7 +2,7 @@
 //!
 //! An idle node keeps one, because Linux's server closes its oldest connections once it has too many.
 
-use std::{borrow::Borrow, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::{
@@ -112,7 +112,7 @@ impl Pool {
     /// ways, or fill all of theirs and `is_path_free` finds that the path would carry more.
     pub(crate) fn choose(
         &self,
-        links: &[impl Borrow<Arc<Link>>],
+        links: &[Arc<Link>],
         lane: Lane,
         is_path_free: impl FnOnce() -> bool,
     ) -> Option<Arc<Link>> {
@@ -130,10 +130,7 @@ impl Pool {
         };
         let is_duplex = opposite.is_some_and(|at| now - at < SEPARATE_FOR);
         let count = links.len().min(*self.wanted.borrow());
-        let link: &Arc<Link> = links[lanes::candidates(count, lane, is_duplex)]
-            .iter()
-            .map(Borrow::borrow)
-            .min_by_key(|link: &&Arc<Link>| link.load())?;
+        let link = links[lanes::candidates(count, lane, is_duplex)].iter().min_by_key(|link| link.load())?;
         if lane.is_transfer() || link.load() >= CROWDED_BYTES {
             last.busy = now;
             let is_full = lane.is_transfer() && link.load() >= CONNECTION_BYTES;

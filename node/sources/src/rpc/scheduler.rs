@@ -3,7 +3,7 @@
 //! Calls start in the order of their arrival, within the [`Portion`]s that apply to them. The number of calls in flight
 //! follows the server's latency; see [`Limit`].
 
-use std::{borrow::Borrow, collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::{
@@ -221,7 +221,7 @@ impl Scheduler {
     }
 
     /// Picks one of the open connections for a call.
-    pub fn choose(&self, links: &[impl Borrow<Arc<Link>>], lane: Lane) -> Option<Arc<Link>> {
+    pub fn choose(&self, links: &[Arc<Link>], lane: Lane) -> Option<Arc<Link>> {
         self.pool.choose(links, lane, || self.state.lock().is_path_free && self.flow.may_outgrow(links.len() - 1))
     }
 }

@@ -21,7 +21,7 @@ use std::{
 use forebay_percore::time::timeout;
 use forebay_vfs::{
     ObjectId, SourceError,
-    remote::{Purpose, SourceLoad},
+    remote::{NEAR, Purpose, SourceLoad},
 };
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::Instant};
@@ -29,8 +29,6 @@ use tokio::{sync::oneshot, time::Instant};
 use self::estimate::Estimate;
 use super::lanes::{Lane, SMALL_READ};
 
-/// Socket buffers do not limit the rate to a nearer server, and each connection takes a reserved port.
-const DISTANT: Duration = Duration::from_millis(5);
 /// In bytes per second. A connection that carries this much may be limited by one core, or as a flow in a cloud's network.
 const CONNECTION_RATE: u64 = 300_000_000;
 /// READs that begin further before read-ahead are taken for those of another reader.
@@ -289,7 +287,8 @@ impl Flow {
     /// Whether this many connections for transfers may be what limits the rate.
     pub(crate) fn may_outgrow(&self, connections: usize) -> bool {
         let estimate = &self.0.lock().estimate;
-        estimate.round_trip() >= DISTANT
+        // Socket buffers do not limit the rate to a near server, and each connection takes a reserved port.
+        estimate.round_trip() >= NEAR
             || estimate.carries(Duration::from_secs(1)) >= CONNECTION_RATE * connections as u64
     }
 
