@@ -121,7 +121,6 @@ fn measure_jobs(options: &Options) -> Result<Part> {
     let further = options.export_options.split_terminator(',').flat_map(|option| [",", option]);
     let mut setup = Setup {
         export_options: format!(",actimeo={}s{}", ATTRIBUTE_TIMEOUT.as_secs(), further.collect::<String>()),
-        knfsd_options: route::KNFSD_OPTIONS,
         nfs3_client: options.nfs3_client,
         nfs3_source: options.nfs3_source,
         keeps_store: options.restart,
@@ -129,7 +128,7 @@ fn measure_jobs(options: &Options) -> Result<Part> {
     };
     let mut samples = Vec::new();
     for &route in &options.through {
-        setup.nfs3_client = options.nfs3_client || route == Route::Knfsd;
+        setup.nfs3_client = options.nfs3_client || route.is_knfsd();
         for delay_ms in [0].into_iter().chain(options.delays.iter().copied()) {
             lab.link.shape_replies(Duration::from_millis(delay_ms), if delay_ms == 0 { 0 } else { LINK_RATE });
             let mut cache = lab.start(route, &setup)?;

@@ -107,7 +107,8 @@ pub(super) fn part(all: &[Sample], options: &Options) -> Result<Part> {
         "A user-mode Linux 6.1 client runs each job on a new mount. The source is NFS-Ganesha behind a link of {}. \
          Waiting is a job's time behind the link less its time at 0 ms. Forebay has `actimeo={}s`, and warm passes begin \
          after that has expired. knfsd is Linux's re-export with FS-Cache over NFSv3, which mounts the source with \
-         `{KNFSD_OPTIONS}`; its timeouts have not expired in the warm passes. Each figure is of one run.",
+         `{KNFSD_OPTIONS}`; those timeouts have not expired in the warm passes. With another `actimeo` it has neither \
+         `nocto` nor `async`. Each figure is of one run.",
         rate(LINK_RATE as f64),
         ATTRIBUTE_TIMEOUT.as_secs(),
     ));

@@ -17,7 +17,7 @@ use serde::Serialize;
 use super::{
     LINK_RATE,
     jobs::{self, Outcome, Program},
-    route::{KNFSD_OPTIONS, Lab, Route, Setup},
+    route::{Lab, Route, Setup},
 };
 use crate::{
     process::Scratch,
@@ -27,7 +27,7 @@ use crate::{
 /// The files of a job, and the reads of 4 KiB of one that scatters them.
 const FILES: usize = 100;
 const READS: u64 = 300;
-/// The other files beside those of `crowded`. A node does not list so many names at once.
+/// The other files beside those of `crowded`. A node's first listing has at most 16,384 names.
 const CROWD: usize = 20_000;
 /// A job may take this multiple of the round trips of a direct mount, or of a stricter policy.
 const RATIO_MAX: f64 = 1.1;
@@ -141,12 +141,12 @@ enum Policy {
 }
 
 impl Policy {
-    /// The options with which knfsd comes nearest to this guarantee. It never revalidates for a client's open.
-    fn knfsd_options(self) -> &'static str {
+    /// The knfsd that comes nearest to this guarantee.
+    fn knfsd(self) -> Route {
         match self {
-            Self::Strict | Self::CloseToOpen => "noatime,hard,fsc,actimeo=0,nconnect=16",
-            Self::OneSecond => "noatime,hard,fsc,actimeo=1,nconnect=16",
-            Self::ReadMostly => KNFSD_OPTIONS,
+            Self::Strict | Self::CloseToOpen => Route::KnfsdExact,
+            Self::OneSecond => Route::KnfsdOneSecond,
+            Self::ReadMostly => Route::Knfsd,
         }
     }
 }
@@ -226,7 +226,6 @@ pub fn run(options: &Options) -> Result<()> {
         let policy = way.policy.map(|policy| format!(",policy={}", name_of(&policy))).unwrap_or_default();
         let setup = Setup {
             export_options: policy + if options.read_only { ",ro" } else { "" },
-            knfsd_options: way.policy.map_or(KNFSD_OPTIONS, Policy::knfsd_options),
             nfs3_client: way.version == 3,
             nfs3_source: options.nfs3_source,
             keeps_store: false,
@@ -246,7 +245,12 @@ fn ways(options: &Options) -> Vec<Way> {
     for &version in &options.versions {
         ways.push(Way { version, route: Route::Direct, policy: None });
         for &route in options.through.iter().filter(|route| **route != Route::Direct) {
-            ways.extend(options.policies.iter().map(|policy| Way { version, route, policy: Some(*policy) }));
+            let route = |policy: Policy| if route == Route::Knfsd { policy.knfsd() } else { route };
+            ways.extend(options.policies.iter().map(|&policy| Way {
+                version,
+                route: route(policy),
+                policy: Some(policy),
+            }));
         }
     }
     ways

@@ -37,7 +37,7 @@ pub(super) enum Pass {
     OtherUser,
 }
 
-/// How knfsd mounts the source, with the timeouts that its users choose.
+/// How [`Route::Knfsd`] mounts the source, with the timeouts that its users choose.
 pub(super) const KNFSD_OPTIONS: &str = "noatime,nocto,async,hard,fsc,actimeo=600,nconnect=16";
 /// The MOUNT port of the source and of knfsd.
 const MOUNT_PORT: u16 = 11_048;
@@ -46,7 +46,11 @@ const MOUNT_PORT: u16 = 11_048;
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Route {
     Direct,
+    /// With attribute timeouts of ten minutes
     Knfsd,
+    /// With none. knfsd does not revalidate for a client's open, so only this is close-to-open
+    KnfsdExact,
+    KnfsdOneSecond,
     Node,
     NodeOneSecond,
     NodeReadMostly,
@@ -60,6 +64,8 @@ impl Route {
         match self {
             Self::Direct => ("no cache", Hue::Limit),
             Self::Knfsd => ("knfsd", Hue::Other),
+            Self::KnfsdExact => ("knfsd, actimeo=0", Hue::Other),
+            Self::KnfsdOneSecond => ("knfsd, actimeo=1", Hue::Other),
             Self::Node => ("1 node", Hue::ForebayToo),
             Self::NodeOneSecond => ("1 node, one-second", Hue::ForebayToo),
             Self::ClusterOneSecond => ("3 nodes, one-second", Hue::ForebayToo),
@@ -70,7 +76,21 @@ impl Route {
     }
 
     pub(super) fn is_forebay(self) -> bool {
-        !matches!(self, Self::Direct | Self::Knfsd)
+        self != Self::Direct && !self.is_knfsd()
+    }
+
+    pub(super) fn is_knfsd(self) -> bool {
+        self.knfsd_options().is_some()
+    }
+
+    /// How the knfsd of this route mounts the source.
+    fn knfsd_options(self) -> Option<&'static str> {
+        match self {
+            Self::Knfsd => Some(KNFSD_OPTIONS),
+            Self::KnfsdExact => Some("noatime,hard,fsc,actimeo=0,nconnect=16"),
+            Self::KnfsdOneSecond => Some("noatime,hard,fsc,actimeo=1,nconnect=16"),
+            _ => None,
+        }
     }
 
     pub(super) fn is_cluster(self) -> bool {
@@ -86,13 +106,16 @@ impl Route {
         match self {
             Self::NodeOneSecond | Self::ClusterOneSecond => ",policy=one-second",
             Self::NodeReadMostly | Self::ClusterReadMostly => ",policy=read-mostly,ro",
-            Self::Direct | Self::Knfsd | Self::Node | Self::Cluster => "",
+            _ => "",
         }
     }
 
     pub(super) fn passes(self, options: &Options) -> &'static [Pass] {
         if self == Self::Direct || options.cold_only {
             &[Pass::Cold]
+        } else if matches!(self, Self::KnfsdExact | Self::KnfsdOneSecond) {
+            // They keep no user's rights from one pass to the next.
+            &[Pass::Cold, Pass::Warm]
         } else {
             &[Pass::Cold, Pass::Warm, Pass::OtherUser]
         }
@@ -104,8 +127,6 @@ impl Route {
 pub(super) struct Setup {
     /// Each after a comma.
     pub(super) export_options: String,
-    /// How knfsd mounts the source.
-    pub(super) knfsd_options: &'static str,
     pub(super) nfs3_client: bool,
     pub(super) nfs3_source: bool,
     /// A single node has a store that outlasts its restarts.
@@ -213,11 +234,10 @@ impl Lab {
                 _knfsd: None,
             });
         }
-        if route == Route::Knfsd {
+        if let Some(options) = route.knfsd_options() {
             let source = at(link.port(), "3", MOUNT_PORT);
-            let guest = source
-                .guest(include_str!("guest-knfsd.sh"))
-                .variable("OPTIONS", format!("{},timeo=600", setup.knfsd_options));
+            let guest =
+                source.guest(include_str!("guest-knfsd.sh")).variable("OPTIONS", format!("{options},timeo=600"));
             let mut guest =
                 guest.kernel(Kernel::UserMode).memory_mb(3_000).limit(Duration::from_secs(120)).boot(&self.net)?;
             guest.wait_for("MARK serving").context("knfsd needs nfs-kernel-server, cachefilesd and e2fsprogs")?;

@@ -105,7 +105,7 @@ impl Options {
 
     /// Each route with each version of its clients.
     fn mounts(&self) -> impl Iterator<Item = (Route, u8)> {
-        let versions = |route| if route == Route::Knfsd { &[3][..] } else { &self.clients };
+        let versions = |route: Route| if route.is_knfsd() { &[3][..] } else { &self.clients };
         self.through.iter().flat_map(move |route| versions(*route).iter().map(|version| (*route, *version)))
     }
 }
@@ -158,7 +158,6 @@ fn measure(
 ) -> Result<()> {
     let setup = Setup {
         export_options: String::new(),
-        knfsd_options: super::route::KNFSD_OPTIONS,
         nfs3_client: mount.1 == 3,
         nfs3_source: false,
         keeps_store: false,

@@ -91,7 +91,10 @@ struct Sample {
 /// # Errors
 /// A package is missing, a server does not start, or a replayed call has another result than the recorded one.
 pub fn run(options: &Options) -> Result<()> {
-    anyhow::ensure!(!options.through.contains(&Route::Knfsd), "recordings use NFSv4, and knfsd's clients use NFSv3");
+    anyhow::ensure!(
+        !options.through.iter().any(|route| route.is_knfsd()),
+        "recordings use NFSv4, and knfsd's clients use NFSv3"
+    );
     Machine::check();
     // Each direct client takes three descriptors here.
     raise_descriptor_limit()?;
