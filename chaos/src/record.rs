@@ -83,6 +83,8 @@ pub struct Refusal {
     pub client: u16,
     /// The operation and its error.
     pub what: String,
+    /// For EIO under a lock, when the client got that lock.
+    pub locked_us: Option<u64>,
 }
 
 /// The identifiers that a server returned for a file.
@@ -254,8 +256,11 @@ impl Recorder {
 
     /// Records an error that an application saw.
     pub fn record_error(&self, client: u16, what: String) {
-        let at_us = self.now_us();
-        self.with_record(|record| record.errors.push(Refusal { at_us, client, what }));
+        self.record_refusal(Refusal { at_us: self.now_us(), client, what, locked_us: None });
+    }
+
+    pub(crate) fn record_refusal(&self, refusal: Refusal) {
+        self.with_record(|record| record.errors.push(refusal));
     }
 
     /// Returns the record and leaves an empty one.

@@ -14,6 +14,12 @@ use bytes::Bytes;
 use fastrand::Rng;
 use forebay_chaos::{lab, record::Recorder};
 
+use super::{
+    counter,
+    site::{PROJECTS, TOOLS, TOOLS_STALENESS},
+};
+
+pub(super) const FRAMES: &str = "projects/frames";
 const TEXTURE_BYTES: RangeInclusive<u64> = 1 << 20..=10 << 20;
 const SAMPLE_BYTES: RangeInclusive<u64> = 100 << 10..=300 << 10;
 const SERIES_FILE_BYTES: u64 = 6 << 20;
@@ -24,7 +30,7 @@ const POOL_BYTES: u64 = 32 << 20;
 /// A release replaces one texture in this many.
 const REPLACED_ONE_IN: usize = 50;
 
-/// A file that is replaced by rename. Its path and version determine its content.
+/// A file whose path and version determine its content.
 #[derive(Debug)]
 pub(super) struct File {
     pub(super) path: String,
@@ -42,10 +48,30 @@ impl File {
         self.published_us.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The versions from the one that was in place at `since_us` to the latest.
-    pub(super) fn versions(&self, since_us: u64) -> RangeInclusive<usize> {
-        let published = self.published_us();
-        published.partition_point(|at_us| *at_us <= since_us)..=published.len()
+    fn export(&self) -> &str {
+        self.path.split('/').next().unwrap_or_default()
+    }
+
+    /// The oldest version that the export's policy lets an open at `opened_us` see.
+    pub(super) fn oldest_version(&self, opened_us: u64) -> usize {
+        let staleness_us = if self.export() == TOOLS { TOOLS_STALENESS.as_micros() as u64 } else { 0 };
+        self.published_us().partition_point(|at_us| at_us.saturating_add(staleness_us) <= opened_us)
+    }
+
+    /// The latest version, which may be in progress.
+    pub(super) fn latest_version(&self) -> usize {
+        self.published_us().len()
+    }
+
+    /// Returns the next version, which clients may see from now on.
+    pub(super) fn begin_version(&self) -> usize {
+        self.published_us().push(u64::MAX);
+        self.latest_version()
+    }
+
+    /// Records that the latest version is in place.
+    pub(super) fn end_version(&self, recorder: &Recorder) {
+        self.published_us().last_mut().into_iter().for_each(|at_us| *at_us = recorder.now_us());
     }
 }
 
@@ -62,11 +88,13 @@ pub(super) struct Files {
     pub(super) series: Vec<File>,
     /// Its version is the number of the current release.
     pub(super) current: File,
+    /// The workstation overwrites it. It is so small that no read sees half a write.
+    pub(super) scene: File,
 }
 
 /// The directory of a release.
 pub(super) fn release_path(release: usize) -> String {
-    format!("tools/{release}")
+    format!("{TOOLS}/{release}")
 }
 
 /// Identifies a version of a file.
@@ -81,7 +109,7 @@ impl Files {
         rng.fill(&mut pool);
         let mut set = |name: &str, sizes: RangeInclusive<u64>, total: u64| {
             let count = (2 * total / (sizes.start() + sizes.end())) as usize;
-            let path = |number: usize| format!("{name}/{}/{number:05}.dat", number / FILES_PER_DIRECTORY);
+            let path = |number: usize| format!("{PROJECTS}/{name}/{}/{number:05}.dat", number / FILES_PER_DIRECTORY);
             let mut files: Vec<File> =
                 (0..count).map(|number| File::new(path(number), rng.u64(sizes.clone()))).collect();
             rng.shuffle(&mut files);
@@ -89,18 +117,25 @@ impl Files {
         };
         let (textures, samples) =
             (set("textures", TEXTURE_BYTES, bytes / 5 * 3), set("samples", SAMPLE_BYTES, bytes / 5 * 2));
-        let current = File::new("tools/current".into(), 64);
-        let series =
-            (0..SERIES_FILES).map(|number| File::new(format!("series/{number:04}.dat"), SERIES_FILE_BYTES)).collect();
-        let files = Self { root, packages, pool: pool.into(), textures, samples, series, current };
-        for file in files.textures.iter().chain(&files.samples).chain(&files.series).chain([&files.current]) {
+        let [current, scene] =
+            [format!("{TOOLS}/current"), format!("{PROJECTS}/scene")].map(|path| File::new(path, 64));
+        let series = (0..SERIES_FILES)
+            .map(|number| File::new(format!("{PROJECTS}/series/{number:04}.dat"), SERIES_FILE_BYTES))
+            .collect();
+        let files = Self { root, packages, pool: pool.into(), textures, samples, series, current, scene };
+        for file in
+            files.textures.iter().chain(&files.samples).chain(&files.series).chain([&files.current, &files.scene])
+        {
             let path = files.root.join(&file.path);
             fs::create_dir_all(path.with_file_name(""))?;
             fs::write(path, files.content(file, 0))?;
         }
-        fs::create_dir(files.root.join("replaced"))?;
-        fs::create_dir(files.root.join("frames"))?;
-        fs::set_permissions(files.root.join("frames"), fs::Permissions::from_mode(0o777))?;
+        [PROJECTS, TOOLS].iter().try_for_each(|export| fs::create_dir(files.root.join(export).join("replaced")))?;
+        fs::create_dir(files.root.join(FRAMES))?;
+        fs::write(files.root.join(counter::PATH), [])?;
+        for writable in [FRAMES, counter::PATH, &files.scene.path] {
+            fs::set_permissions(files.root.join(writable), fs::Permissions::from_mode(0o777))?;
+        }
         files.install(0)?;
         Ok(files)
     }
@@ -112,7 +147,9 @@ impl Files {
 
     /// Publishes a release of the tools, and replaces some textures.
     pub(super) fn publish(&self, rng: &mut Rng, recorder: &Recorder) -> Result<()> {
-        self.install(self.current.versions(0).end() + 1)?;
+        self.install(self.current.latest_version() + 1)?;
+        // The release's names may appear that late.
+        std::thread::sleep(TOOLS_STALENESS);
         for file in self.textures.iter().filter(|_| rng.usize(..REPLACED_ONE_IN) == 0).chain([&self.current]) {
             self.replace(file, recorder)?;
         }
@@ -132,13 +169,12 @@ impl Files {
     }
 
     fn replace(&self, file: &File, recorder: &Recorder) -> Result<()> {
-        let (path, next, version) = (self.root.join(&file.path), self.root.join("next"), file.versions(0).end() + 1);
+        let (path, next, version) = (self.root.join(&file.path), self.root.join("next"), file.begin_version());
         // Without a name, the old version would not stay readable through a failover (docs/consistency.md).
-        fs::hard_link(&path, self.root.join(format!("replaced/{:x}", digest(&file.path, version))))?;
+        fs::hard_link(&path, self.root.join(format!("{}/replaced/{:x}", file.export(), digest(&file.path, version))))?;
         fs::write(&next, self.content(file, version))?;
-        file.published_us().push(u64::MAX);
         fs::rename(next, path)?;
-        file.published_us()[version - 1] = recorder.now_us();
+        file.end_version(recorder);
         Ok(())
     }
 }
@@ -148,9 +184,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_begin_with_the_one_in_place_and_include_one_in_progress() {
-        let file = File::new("a".into(), 1);
-        file.published_us().extend([10, 20, u64::MAX]);
-        assert_eq!([9, 10, 25].map(|since_us| file.versions(since_us)), [0..=3, 1..=3, 2..=3]);
+    fn opens_may_see_the_version_in_place_or_under_one_second_that_of_a_second_before() {
+        for (export, late_us) in [(PROJECTS, 0), (TOOLS, 1_000_000)] {
+            let file = File::new(format!("{export}/a"), 1);
+            file.published_us().extend([10, 20]);
+            assert_eq!(file.begin_version(), 3);
+            assert_eq!([9, 10, 25].map(|opened_us| file.oldest_version(opened_us + late_us)), [0, 1, 2]);
+        }
     }
 }

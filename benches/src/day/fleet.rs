@@ -1,6 +1,7 @@
-//! The day's events: the fleet scales, is reclaimed, half fails, is replaced and reboots, and releases are published.
+//! The day's events: the fleet scales, is reclaimed, half fails, loses its link, is replaced and reboots, and releases
+//! are published.
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{ops::Range, path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Result, ensure};
 use fastrand::Rng;
@@ -25,6 +26,8 @@ const SPOT_NOTICE: Duration = Duration::from_secs(120);
 const STOP_TIMEOUT: Duration = Duration::from_secs(90);
 /// The time that a machine needs to boot.
 const BOOT: Duration = Duration::from_secs(20);
+/// How long the link to the source stays cut.
+const CUT: Duration = Duration::from_secs(60);
 /// After the day, a node joins or leaves at this interval.
 const CHURN_INTERVAL: Duration = Duration::from_secs(150);
 /// The share of a day that remains for the reboot, and for the work after it.
@@ -38,6 +41,8 @@ pub(super) struct Day<'net> {
     pub(super) monitor: Monitor,
     /// The name of the fault of the same index in the record.
     pub(super) events: Vec<&'static str>,
+    /// When the link was cut.
+    pub(super) cut_us: Range<u64>,
     farm: Arc<Farm>,
     release_interval: Duration,
     releases: u32,
@@ -51,18 +56,20 @@ pub(super) fn launch(cluster: &mut Cluster<'_>) -> Result<()> {
 
 impl<'net> Day<'net> {
     pub(super) fn new(harness: Harness<'net>, farm: Arc<Farm>, out: &Path) -> Self {
-        Self { harness, monitor: Monitor::new(out), events: Vec::new(), farm, release_interval: DAY, releases: 1 }
+        let monitor = Monitor::new(out);
+        Self { harness, monitor, events: Vec::new(), cut_us: 0..0, farm, release_interval: DAY, releases: 1 }
     }
 
     pub(super) fn run(&mut self, duration: Duration) -> Result<()> {
         let day = duration.min(DAY);
         self.release_interval = day / RELEASES_PER_DAY;
-        let steps: [(f64, Step<'net>); 6] = [
+        let steps: [(f64, Step<'net>); 7] = [
             (0.15, Self::grow),
             (0.29, Self::interrupt),
             (0.42, Self::reclaim),
             (0.55, Self::half_fail),
             (0.63, Self::shrink),
+            (0.69, Self::cut_link),
             (0.78, Self::replace_all),
         ];
         for (start, step) in steps {
@@ -125,6 +132,38 @@ impl<'net> Day<'net> {
     fn shrink(&mut self) -> Result<()> {
         let nodes = self.choose(LARGE_FLEET - SMALL_FLEET);
         self.event("shrink to 3", &nodes, |day| day.drain(&nodes))
+    }
+
+    /// Cuts the link while a client of the farm holds the counter's lock. It writes once the workstation has taken that.
+    /// A node crashes meanwhile, and starts without its source.
+    fn cut_link(&mut self) -> Result<()> {
+        let deadline = self.now() + CUT;
+        self.farm.counter.delay_next_holder(CUT / 2);
+        while self.farm.counter.awaits_holder() {
+            ensure!(self.now() < deadline, "no client of the farm has locked the counter within {CUT:?}");
+            self.wait(Duration::from_secs(1))?;
+        }
+        let node = self.choose(1);
+        self.event("cut link with a restart", &node, |day| {
+            let from_us = day.harness.recorder.now_us();
+            day.block_link(true)?;
+            let restarted = day.wait(CUT / 3).and_then(|()| {
+                day.harness.cluster.kill_node(node[0]);
+                day.wait(BOOT)?;
+                day.harness.cluster.start_node(node[0])?;
+                day.wait_until(Duration::from_micros(from_us) + CUT)
+            });
+            day.cut_us = from_us..day.harness.recorder.now_us();
+            day.block_link(false)?;
+            restarted?;
+            day.harness.cluster.wait_until_converged()
+        })
+    }
+
+    fn block_link(&self, is_blocked: bool) -> Result<()> {
+        let link = self.harness.cluster.link()?;
+        link.shape(|calls, replies| (calls.is_blocked, replies.is_blocked) = (is_blocked, is_blocked));
+        Ok(())
     }
 
     /// Launches each new node before an old one drains, as an instance refresh does.

@@ -1,4 +1,4 @@
-//! What the farm's clients do. They verify every byte, and that an open sees a version that close-to-open allows.
+//! What the farm's clients do. They verify every byte, and that an open sees a version that its policy allows.
 
 use std::{
     collections::{BTreeSet, HashMap, VecDeque},
@@ -22,15 +22,20 @@ use forebay_chaos::{
 use forebay_proto::nfs4::{FileHandle, OpReply, StableHow, Status, open};
 
 use super::{
-    EXPORT,
-    files::{File, Files, digest, release_path},
+    OUTSIDER, WORKSTATION,
+    counter::Counter,
+    files::{FRAMES, File, Files, digest, release_path},
     import::{Action, Import},
     models::{BLOCK_BYTES, BlockRead},
+    site::{PROJECTS, TOOLS},
 };
 use crate::full::traces::{CHUNK, Zipf};
 
-/// The mean pause of a client. After each, it checks for a new release, and may run a job.
+/// The mean pause of a client. After each, it reads the scene, checks for a new release, and may run a job.
 const PAUSE: Duration = Duration::from_secs(20);
+const WORKSTATION_PAUSE: Duration = Duration::from_secs(2);
+/// One client in this many increments the counter after each pause.
+const COUNTING_ONE_IN: u16 = 30;
 const TILE_BYTES: u64 = 128 << 10;
 const TILES: usize = 4;
 const FRAME_BYTES: u64 = 512 << 10;
@@ -51,6 +56,7 @@ struct Failed;
 #[derive(Debug)]
 pub(super) struct Farm {
     pub(super) files: Files,
+    pub(super) counter: Counter,
     import: Import,
     popularity: Zipf,
     seed: u64,
@@ -71,7 +77,8 @@ struct Shared {
 
 impl Farm {
     pub(super) fn new(files: Files, import: Import, seed: u64) -> Self {
-        Self { popularity: Zipf::new(files.textures.len()), files, import, seed, shared: Mutex::default() }
+        let popularity = Zipf::new(files.textures.len());
+        Self { popularity, files, counter: Counter::default(), import, seed, shared: Mutex::default() }
     }
 
     fn shared(&self) -> MutexGuard<'_, Shared> {
@@ -80,7 +87,7 @@ impl Farm {
 
     /// The oldest release that a client is using, or may still see as the current one.
     pub(super) fn oldest_release(&self, now_us: u64) -> usize {
-        let visible = *self.files.current.versions(now_us.saturating_sub(LINK_AGE_US)).start();
+        let visible = self.files.current.oldest_version(now_us.saturating_sub(LINK_AGE_US));
         self.shared().importing.values().copied().fold(visible, usize::min)
     }
 
@@ -91,9 +98,18 @@ impl Farm {
     /// Of ten clients, two import each release, five render, two train and one surveys.
     pub(super) async fn work(&self, client: Arc<Client>) {
         let (job, mut random) = (Job { farm: self, client: &client }, Random::new(self.seed, client.number.into()));
+        match client.number {
+            WORKSTATION => return job.edit_and_count(&mut random).await,
+            OUTSIDER => return job.look_for_exports(&mut random).await,
+            _ => {}
+        }
         let mut imported = None;
         tokio::time::sleep(PAUSE.mul_f64(random.fraction())).await;
         loop {
+            let _ = job.read_whole(&self.files.scene).await;
+            if client.number.is_multiple_of(COUNTING_ONE_IN) {
+                let _ = self.counter.increment(&client, &mut random).await;
+            }
             if let Ok(release) = job.read_whole(&self.files.current).await {
                 let _ = match client.number / 5 % 10 {
                     0 | 1 if imported != Some(release) && random.below(8) == 0 => {
@@ -127,6 +143,29 @@ struct Job<'a> {
 }
 
 impl Job<'_> {
+    /// What the workstation does all day.
+    async fn edit_and_count(&self, random: &mut Random) {
+        let (Farm { files, counter, .. }, client) = (self.farm, self.client);
+        loop {
+            if client.write_new(&files.scene.path, files.content(&files.scene, files.scene.begin_version())).await {
+                files.scene.end_version(&client.recorder);
+            }
+            let _ = counter.increment(client, random).await;
+            tokio::time::sleep(jitter(random, WORKSTATION_PAUSE)).await;
+        }
+    }
+
+    /// What the outsider does all day. It must not find them.
+    async fn look_for_exports(&self, random: &mut Random) {
+        loop {
+            for export in [PROJECTS, TOOLS] {
+                let found = self.client.call(Kind::Look, None, || ops::at_path(export, [ops::getfh()])).await;
+                let _ = self.expect(&format!("{export}, outside the netgroup"), found.status(), Status::NoEnt);
+            }
+            tokio::time::sleep(jitter(random, PAUSE)).await;
+        }
+    }
+
     async fn import(&self, release: usize) -> Result<(), Failed> {
         self.farm.shared().importing.insert(self.client.number, release);
         let result = self.replay(release).await;
@@ -180,7 +219,8 @@ impl Job<'_> {
         if random.below(4) > 0 {
             return Ok(());
         }
-        let frame = File::new(format!("frames/{}-{}", self.client.number, self.client.recorder.now_us()), FRAME_BYTES);
+        let frame =
+            File::new(format!("{FRAMES}/{}-{}", self.client.number, self.client.recorder.now_us()), FRAME_BYTES);
         self.write(&frame).await?;
         let earlier = {
             let frames = &mut self.farm.shared().frames;
@@ -240,16 +280,16 @@ impl Job<'_> {
     async fn read(&self, file: &File, ranges: Vec<Range<u64>>) -> Result<usize, Failed> {
         let began_us = self.client.recorder.now_us();
         let open = self.open(&file.path, open::ACCESS_READ).await?;
-        let (mut versions, mut reads) = (file.versions(began_us), BTreeSet::new());
+        let (mut version, mut reads) = (None, BTreeSet::new());
         for range in ranges {
             let data = self.read_range(&open, range.clone()).await?;
-            let found = versions.clone().find(|version| data == part(&self.farm.files.content(file, *version), &range));
-            self.verify(&format!("{} in one of the versions {versions:?}", file.path), &range, found.is_some())?;
-            versions = found.map_or(versions, |version| version..=version);
-            self.trace(digest(&file.path, *versions.start()), file.size, &range, &mut reads);
+            let versions = version.map_or(file.oldest_version(began_us)..=file.latest_version(), |seen| seen..=seen);
+            version = versions.clone().find(|version| data == part(&self.farm.files.content(file, *version), &range));
+            self.verify(&format!("{} in one of the versions {versions:?}", file.path), &range, version.is_some())?;
+            self.trace(digest(&file.path, version.unwrap_or_default()), file.size, &range, &mut reads);
         }
         self.client.close(open).await;
-        Ok(*versions.start())
+        Ok(version.unwrap_or_default())
     }
 
     async fn read_range(&self, open: &Open, range: Range<u64>) -> Result<Vec<u8>, Failed> {
@@ -286,8 +326,7 @@ impl Job<'_> {
         if let Some(known) = self.farm.shared().handles.get(path) {
             return Ok(known.clone());
         }
-        let reply =
-            self.client.call(Kind::Look, None, || ops::at_path(&format!("{EXPORT}/{path}"), [ops::getfh()])).await;
+        let reply = self.client.call(Kind::Look, None, || ops::at_path(path, [ops::getfh()])).await;
         let Some(OpReply::GetFh(Ok(found))) = reply.replies.last() else { return Err(self.fail(path, reply.status())) };
         Ok(self.farm.shared().handles.entry(path.into()).or_insert(found.handle.clone()).clone())
     }

@@ -1,8 +1,9 @@
 //! A day of a farm: the whole product under one load, while the fleet scales, is reclaimed, half fails and reboots.
 //!
 //! The chaos harness provides the cluster, the kernel clients and the light clients that check consistency. The farm's
-//! own clients work in a second export, which has default options.
+//! own clients work in two further exports, in which a workstation also writes and locks at the source.
 
+mod counter;
 mod files;
 mod fleet;
 mod import;
@@ -11,14 +12,16 @@ mod models;
 mod monitor;
 mod page;
 mod report;
+mod revocation;
+mod site;
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{io::Read as _, path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use forebay_chaos::{
     harness::Harness,
     lab::{
-        cluster::{self, Cluster},
+        cluster::{self, Cluster, SOURCE_LEASE},
         net::Net,
     },
     plan::Plan,
@@ -37,12 +40,15 @@ use crate::{
     report::{Machine, progress},
 };
 
-const EXPORT: &str = "/farm";
 const CLIENTS: u16 = 300;
 const USERS: u16 = 50;
 const FIRST_USER: u32 = 1_000;
 /// Light clients that run the harness's workloads. They are numbered first.
 const CHECKERS: u16 = 20;
+/// A client of the source itself.
+const WORKSTATION: u16 = CHECKERS + CLIENTS;
+/// A client that is not in the farm's netgroup.
+const OUTSIDER: u16 = WORKSTATION + 1;
 const KERNELS: u16 = 4;
 const NFS3_KERNELS: u16 = 2;
 const LEASE: Duration = Duration::from_secs(60);
@@ -84,7 +90,8 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         lease_seconds,
         node_options,
         has_link: true,
-        second_export: Some(EXPORT),
+        further_exports: site::exports(),
+        etc: site::name_service(CHECKERS..WORKSTATION, OUTSIDER),
         ..Default::default()
     };
     let mut cluster = Cluster::without_nodes(&net, setup)?;
@@ -93,7 +100,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         (calls.bytes_per_s, replies.bytes_per_s, replies.delay) = (LINK_RATE, LINK_RATE, ROUND_TRIP);
     });
     progress("making the farm's files");
-    let files = Files::create(cluster.second_tree(), packages, fleet::WORKING_SET_BYTES, options.seed)?;
+    let files = Files::create(cluster.further_trees(), packages, fleet::WORKING_SET_BYTES, options.seed)?;
 
     let recorder = Arc::new(Recorder::default());
     let farm = Arc::new(Farm::new(files, import, options.seed));
@@ -101,15 +108,19 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let checkers = client_pool::Options { clients: CHECKERS, pause, files: 60, changing: 6, lease: LEASE, tls: None };
     let kernel_files = checkers.changing..checkers.files;
     let mut pool = ClientPool::start(&cluster, checkers, options.seed, recorder.clone())?;
-    for number in CHECKERS..CHECKERS + CLIENTS {
+    for number in CHECKERS..=OUTSIDER {
         let user = FIRST_USER + u32::from(number % USERS);
-        let connect = ConnectOptions { user, ..connect_options(&cluster, number, LEASE) };
+        let (server, lease) = match number {
+            WORKSTATION => (cluster.source_endpoint(), SOURCE_LEASE),
+            _ => (cluster.frontend(number), LEASE),
+        };
+        let connect = ConnectOptions { server, user, ..connect_options(&cluster, number, lease) };
         let (farm, recorder) = (farm.clone(), recorder.clone());
-        pool.spawn(async move { farm.work(Client::mount(number, connect, LEASE, recorder).await).await });
+        pool.spawn(async move { farm.work(Client::mount(number, connect, lease, recorder).await).await });
     }
     progress("the clients are waiting for the first nodes");
     fleet::launch(&mut cluster)?;
-    let (seconds, clients) = (options.minutes * 60, CHECKERS + CLIENTS);
+    let (seconds, clients) = (options.minutes * 60, OUTSIDER + 1);
     let plan = Plan {
         seconds,
         clients,
@@ -121,10 +132,16 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let kernels = KernelClients::boot(&cluster, &plan, kernel_files, &options.out)?;
     let mut day = Day::new(Harness::new(cluster, pool, kernels, recorder, &plan), farm.clone(), &options.out);
     let result = day.run(Duration::from_secs(seconds));
-    let Day { harness, monitor, events, .. } = day;
+    let Day { harness, monitor, events, cut_us, .. } = day;
     let (seconds, reads) = (harness.recorder.now_us() as f64 / 1e6, farm.take_reads());
-    let record = harness.finish(Some(&options.out))?;
-    let run = report::Run { plan, seconds, record, samples: monitor.samples, events, reads };
+    // Finishing stops the clients, but also removes the tree.
+    let (mut counter, mut content) =
+        (std::fs::File::open(harness.cluster.further_trees().join(counter::PATH))?, Vec::new());
+    let mut record = harness.finish(Some(&options.out))?;
+    counter.read_to_end(&mut content)?;
+    let updates = farm.counter.audit(counter::value(&content));
+    let revocations = record.errors.extract_if(.., |error| revocation::explains(&cut_us, error)).count();
+    let run = report::Run { plan, seconds, record, samples: monitor.samples, events, reads, updates, revocations };
     let has_passed = run.publish(result.as_ref().err(), &options.out)?;
     println!("\nThe report is {}", options.out.join(page::FILE).display());
     result?;

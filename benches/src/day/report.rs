@@ -14,6 +14,7 @@ use forebay_chaos::{
 
 use super::{
     CHECKERS, CLIENTS, KERNELS, LINK_RATE, NFS3_KERNELS, ROUND_TRIP, USERS,
+    counter::Updates,
     fleet::{DAY, WORKING_SET_BYTES},
     models::{self, BLOCK_BYTES, BlockRead, Totals},
     monitor::{Sample, Usage},
@@ -46,6 +47,9 @@ pub(super) struct Run {
     pub(super) samples: Vec<Sample>,
     pub(super) events: Vec<&'static str>,
     pub(super) reads: Vec<BlockRead>,
+    pub(super) updates: Updates,
+    /// Errors under locks that the cut link has revoked. They are not in the record.
+    pub(super) revocations: usize,
 }
 
 impl Run {
@@ -82,17 +86,30 @@ impl Run {
             let (Verdict::Holds(reason) | Verdict::Broken(reason) | Verdict::Inconclusive(reason)) = verdict;
             part.targets.push(Target::new(name, reason, has_held));
         }
+        let Updates { by_farm, by_workstation, lost } = self.updates;
+        let measured = format!("{lost} lost, of {by_farm} by the farm and {by_workstation} by the workstation");
+        part.targets.push(Target::new("no lost update", measured, lost == 0 && by_farm > 0 && by_workstation > 0));
+        let errors = format!("{} errors under revoked locks", self.revocations);
+        part.targets.push(Target::new("the cut link revokes locks", errors, self.revocations > 0));
         let panics = self.highest(|usage| usage.panics);
         part.targets.push(Target::new("no panic", format!("{panics} at most on a node"), panics == 0.0));
     }
 
     fn add_outcome(&self, part: &mut Part) {
         let (record, failed) = (&self.record, part.targets.iter().filter(|check| check.reached != Some(true)));
-        let mut table =
-            Table::new("Outcome", &["calls", "errors", "wrong reads", "failed checks", "peak memory of a node"]);
-        let counts = [record.operations.len(), record.errors.len(), record.wrong_blocks.len(), failed.count()];
+        let (columns, counts): (Vec<_>, Vec<_>) = [
+            ("errors under revoked locks", self.revocations),
+            ("other errors", record.errors.len()),
+            ("wrong or stale reads", record.wrong_blocks.len()),
+            ("lost updates", self.updates.lost),
+            ("failed checks", failed.count()),
+        ]
+        .into_iter()
+        .unzip();
+        let mut table = Table::new("Outcome", &[&["calls"], &columns[..], &["peak memory of a node"]].concat());
         let memory = bytes(self.highest(|usage| usage.peak_resident_bytes));
-        table.row(counts.map(|count| amount(count as f64)).into_iter().chain([memory]));
+        let calls = amount(record.operations.len() as f64);
+        table.row([calls].into_iter().chain(counts.iter().map(usize::to_string)).chain([memory]));
         part.tables.push(table);
     }
 
@@ -236,8 +253,8 @@ fn add_waits(part: &mut Part, report: &Report) {
 fn method() -> Vec<String> {
     vec![
         format!(
-            "{CLIENTS} user-space clients of {USERS} users mount an export with default options through a load balancer. They replay \
-             a kernel client's import of numpy after each release, read textures by Zipf's law, write and read frames, read \
+            "{CLIENTS} user-space clients of {USERS} users are a netgroup, and mount through a load balancer. They replay \
+             a kernel client's import of numpy after each release, under `policy=one-second`. Under the default policy they read textures by Zipf's law, write and read frames, read \
              shuffled epochs of small files, and read small parts of numbered files. They verify every byte and its version. Textures and small files have {}, twice the \
              stores of the mean fleet. Each node has a store of {} and {} of RAM cache. The source is {} away, behind a link of {}.",
             bytes(WORKING_SET_BYTES as f64),
@@ -246,9 +263,12 @@ fn method() -> Vec<String> {
             time(ROUND_TRIP.as_secs_f64()),
             rate(LINK_RATE as f64),
         ),
+        "A workstation mounts the source itself. It overwrites a file that all clients read, and increments a counter under a \
+         lock, as some clients do."
+            .into(),
         format!(
             "{KERNELS} Linux clients, {NFS3_KERNELS} of them with NFSv3, and {CHECKERS} more user-space clients write, lock, and run \
-             SQLite and git in a second export behind the same link. Their waits and errors count, and their bytes do not."
+             SQLite and git in a third export behind the same link. Their waits and errors count, and their bytes do not."
         ),
         format!(
             "The simulated caches use S3-FIFO, get the reads that the clients made, fetch blocks of {}, and never prefetch. They \

@@ -57,6 +57,8 @@ const LIGHT_NET: &str = "10.73.0.0/16";
 const ACCESS: &str = "*,rw,insecure";
 /// Timeout for a process to start serving and for a cluster to form.
 const START_TIMEOUT: Duration = Duration::from_secs(45);
+/// The lease that the source gives its clients.
+pub const SOURCE_LEASE: Duration = Duration::from_secs(10);
 /// Each node's `--cache-size`.
 pub const STORE_BYTES: u64 = 256 << 20;
 /// Each node's `--ram-cache`.
@@ -107,8 +109,10 @@ pub struct Options {
     pub other_instances: usize,
     /// Puts the source behind a link, see [`Cluster::link`].
     pub has_link: bool,
-    /// The name of a second export, which has the default policy and squashes root. See [`Cluster::second_tree`].
-    pub second_export: Option<&'static str>,
+    /// The name and the nodes' options of each export beside `/data`. See [`Cluster::further_trees`].
+    pub further_exports: Vec<(&'static str, String)>,
+    /// The name and content of files that the nodes see in `/etc`.
+    pub etc: Vec<(&'static str, String)>,
 }
 
 impl Default for Options {
@@ -125,7 +129,8 @@ impl Default for Options {
             group: None,
             other_instances: 0,
             has_link: false,
-            second_export: None,
+            further_exports: Vec::new(),
+            etc: Vec::new(),
         }
     }
 }
@@ -212,7 +217,8 @@ impl<'net> Cluster<'net> {
         let dir =
             tempfile::Builder::new().prefix("forebay-fleet-").tempdir().context("creating the cluster's directory")?;
         fs::create_dir(dir.path().join("tree"))?;
-        fs::create_dir(dir.path().join("second-tree"))?;
+        fs::create_dir(dir.path().join("etc"))?;
+        options.etc.iter().try_for_each(|(name, text)| fs::write(dir.path().join("etc").join(name), text))?;
         fs::write(dir.path().join("token"), "a token for the laboratory\n")?;
         let binary = options.binary.clone().map_or_else(forebay_binary, Ok)?;
         let (group, launched) = (options.group.clone(), options.nodes + options.other_instances);
@@ -226,6 +232,9 @@ impl<'net> Cluster<'net> {
         }
         let mut cluster =
             Self { balancer, monitor, nodes: Vec::new(), link, source, group, clients, dir, options, binary, net };
+        for (name, _) in &cluster.options.further_exports {
+            fs::create_dir_all(cluster.further_trees().join(name))?;
+        }
         cluster.start_source()?;
         Ok(cluster)
     }
@@ -265,9 +274,9 @@ impl<'net> Cluster<'net> {
         self.dir.path().join("tree")
     }
 
-    /// The directory of [`Options::second_export`].
-    pub fn second_tree(&self) -> PathBuf {
-        self.dir.path().join("second-tree")
+    /// Has a directory for each of [`Options::further_exports`].
+    pub fn further_trees(&self) -> PathBuf {
+        self.dir.path().join("further-trees")
     }
 
     /// The link between the nodes and the source.
@@ -311,6 +320,11 @@ impl<'net> Cluster<'net> {
         SOURCE
     }
 
+    /// Where the source serves NFS without the link.
+    pub fn source_endpoint(&self) -> SocketAddr {
+        (SOURCE, if self.link.is_some() { HIDDEN_NFS_PORT } else { NFS_PORT }).into()
+    }
+
     /// Starts a node on a new machine, registers it with the balancer and returns its index.
     ///
     /// # Errors
@@ -341,7 +355,7 @@ impl<'net> Cluster<'net> {
     /// Fails if the node cannot be started or is already running.
     pub fn start_node(&mut self, node: usize) -> Result<()> {
         ensure!(self.nodes[node].child.is_none(), "node {node} is already running");
-        let mut command = in_namespace(self.nodes[node].namespace.name(), &self.binary);
+        let mut command = self.node_command(node);
         command.arg("serve").envs(self.options.environment.iter().cloned());
         match &self.group {
             // All instances get the same options.
@@ -358,9 +372,9 @@ impl<'net> Cluster<'net> {
         command.arg("--token-file").arg(self.dir.path().join("token"));
         command.arg(format!("--lease-seconds={}", self.options.lease_seconds));
         command.arg(format!("--export=/data=nfs://{SOURCE}:{NFS_PORT}/data,{ACCESS},no_root_squash,delegations=on"));
-        command.args(
-            self.options.second_export.map(|name| format!("--export={name}=nfs://{SOURCE}:{NFS_PORT}{name},{ACCESS}")),
-        );
+        for (name, options) in &self.options.further_exports {
+            command.arg(format!("--export=/{name}=nfs://{SOURCE}:{NFS_PORT}/{name},{options}"));
+        }
         command.arg(format!("--imds={}", imds::ENDPOINT)).args(&self.options.node_options);
         command.args(self.default_arguments());
         command.args(self.options.frontend.pool().iter().map(|address| format!("--floating-addresses={address}")));
@@ -369,6 +383,18 @@ impl<'net> Cluster<'net> {
         }
         self.nodes[node].child = Some(self.spawn(command, &format!("node-{node}"))?);
         Ok(())
+    }
+
+    /// Runs the binary on a node's machine. `ip netns exec` makes a mount namespace, so only the node sees its `/etc`.
+    fn node_command(&self, node: usize) -> Command {
+        let namespace = self.nodes[node].namespace.name();
+        if self.options.etc.is_empty() {
+            return in_namespace(namespace, &self.binary);
+        }
+        let mut command = in_namespace(namespace, "sh".as_ref());
+        command.args(["-c", r#"mount -t overlay -o "lowerdir=$0:/etc" overlay /etc && exec "$@""#]);
+        command.arg(self.dir.path().join("etc")).arg(&self.binary);
+        command
     }
 
     /// Unless the test says otherwise, SIGTERM makes a node leave, and only a recovery key enables backups.
@@ -505,15 +531,13 @@ impl<'net> Cluster<'net> {
     /// Fails if the source does not serve in time.
     pub fn start_source(&mut self) -> Result<()> {
         let mut command = in_namespace(self.source.namespace.name(), &self.binary);
-        let port = if self.link.is_some() { HIDDEN_NFS_PORT } else { NFS_PORT };
-        command.serve(&self.dir.path().join("source"), (SOURCE, port).into(), (SOURCE, ADMIN_PORT).into());
+        command.serve(&self.dir.path().join("source"), self.source_endpoint(), (SOURCE, ADMIN_PORT).into());
         let tree = self.tree();
         command.arg(format!("--export=/data=file://{},{ACCESS},no_root_squash,backup=visible", tree.display()));
-        let second_tree = self.second_tree();
-        command.args(
-            self.options.second_export.map(|name| format!("--export={name}=file://{},{ACCESS}", second_tree.display())),
-        );
-        command.args(["--lease-seconds=10", "--grace-seconds=5"]);
+        for (name, _) in &self.options.further_exports {
+            command.arg(format!("--export=/{name}=file://{},{ACCESS}", self.further_trees().join(name).display()));
+        }
+        command.args([&format!("--lease-seconds={}", SOURCE_LEASE.as_secs()), "--grace-seconds=5"]);
         self.source.child = Some(self.spawn(command, "source")?);
         self.wait_until("the source serves", |cluster| cluster.admin_get(SOURCE, "/healthz").is_ok())
     }

@@ -26,7 +26,7 @@ use super::{
     session::{Backoff, CompoundReply, Session},
     transport::{ConnectOptions, Transport},
 };
-use crate::record::{Kind, Outcome, Recorder};
+use crate::record::{Kind, Outcome, Recorder, Refusal};
 
 /// A file that a client has open, with at most one lock on it.
 #[derive(Debug)]
@@ -44,6 +44,7 @@ pub(crate) struct Locked {
     pub stateid: Stateid,
     pub offset: u64,
     pub length: u64,
+    pub granted_us: u64,
 }
 
 impl Open {
@@ -120,6 +121,24 @@ impl Client {
     /// Sends one COMPOUND and records it as one operation. Retries after session recovery, DELAY and GRACE, and reopens
     /// `open` if its stateid is rejected. `build` runs for each attempt, so that it uses the current stateids.
     pub async fn call(&self, kind: Kind, open: Option<&Open>, build: impl Fn() -> Vec<Op>) -> CompoundReply {
+        self.timed(kind, open, None, build).await
+    }
+
+    /// Sends one operation with the stateid of an open's lock, or nothing but PUTFH once a failed reclaim has lost that.
+    pub async fn call_under_lock(&self, kind: Kind, open: &Open, op: impl Fn(Stateid) -> Op) -> CompoundReply {
+        let lock = || *open.lock.lock();
+        let build = || [ops::putfh(&open.handle)].into_iter().chain(lock().map(|lock| op(lock.stateid))).collect();
+        self.timed(kind, None, lock().map(|lock| lock.granted_us), build).await
+    }
+
+    /// `locked_us` is that of the lock whose stateid the call has.
+    async fn timed(
+        &self,
+        kind: Kind,
+        open: Option<&Open>,
+        locked_us: Option<u64>,
+        build: impl Fn() -> Vec<Op>,
+    ) -> CompoundReply {
         let timer = self.recorder.begin(self.number, kind);
         let response = self.call_with_retry(open, build).await;
         let bytes = response.replies.iter().map(bytes_moved).sum();
@@ -127,10 +146,14 @@ impl Client {
             // Applications can expect these errors. The workload decides whether they are correct.
             Status::Ok | Status::NoEnt | Status::Exist | Status::Denied => timer.end(Outcome::Acked, bytes),
             // The first transmission released the stateid. Linux treats this as success.
-            Status::BadStateid if response.was_resent && open.is_none() => timer.end(Outcome::Acked, bytes),
+            Status::BadStateid if response.was_resent && open.is_none() && matches!(kind, Kind::Open | Kind::Lock) => {
+                timer.end(Outcome::Acked, bytes);
+            }
             status => {
                 timer.end(Outcome::Failed, bytes);
-                self.record_error(&format!("{kind:?}"), status);
+                // Linux reports a revoked lock as EIO.
+                let locked_us = locked_us.filter(|_| status == Status::AdminRevoked);
+                self.recorder.record_refusal(Refusal { locked_us, ..self.refusal(&format!("{kind:?}"), status) });
             }
         }
         response
@@ -138,7 +161,12 @@ impl Client {
 
     /// The application saw an error that a hard mount should not show.
     pub fn record_error(&self, operation: &str, status: Status) {
-        self.recorder.record_error(self.number, format!("{operation}: NFS4ERR_{}", status.name()));
+        self.recorder.record_refusal(self.refusal(operation, status));
+    }
+
+    fn refusal(&self, operation: &str, status: Status) -> Refusal {
+        let what = format!("{operation}: NFS4ERR_{}", status.name());
+        Refusal { at_us: self.recorder.now_us(), client: self.number, what, locked_us: None }
     }
 
     pub(crate) async fn call_with_retry(&self, open: Option<&Open>, build: impl Fn() -> Vec<Op>) -> CompoundReply {
@@ -287,7 +315,8 @@ impl Client {
         let response = self.call(Kind::Lock, Some(open), lock).await;
         match response.replies.last() {
             Some(OpReply::Lock(LockReply::Ok(stateid))) => {
-                *open.lock.lock() = Some(Locked { stateid: *stateid, offset, length });
+                *open.lock.lock() =
+                    Some(Locked { stateid: *stateid, offset, length, granted_us: self.recorder.now_us() });
                 Ok(true)
             }
             Some(OpReply::Lock(LockReply::Denied(_))) => Ok(false),
@@ -297,15 +326,14 @@ impl Client {
 
     /// Releases the lock. Returns `false` if it had already been lost.
     pub async fn unlock(&self, open: &Open) -> Result<bool, Status> {
-        let was_held = open.lock.lock().is_some();
-        let unlock = || match *open.lock.lock() {
-            Some(lock) => vec![ops::putfh(&open.handle), ops::locku(lock.stateid, (lock.offset, lock.length))],
-            None => vec![ops::putfh(&open.handle)],
-        };
-        let response = self.call(Kind::Lock, None, unlock).await;
-        let still_held = open.lock.lock().take().is_some();
+        let Some(Locked { offset, length, .. }) = *open.lock.lock() else { return Ok(false) };
+        let response = self.call_under_lock(Kind::Lock, open, |stateid| ops::locku(stateid, (offset, length))).await;
+        let Some(lock) = open.lock.lock().take() else { return Ok(false) };
+        if response.status() == Status::AdminRevoked {
+            self.call_with_retry(None, || vec![ops::free_stateid(lock.stateid)]).await;
+        }
         match response.status() {
-            Status::Ok => Ok(was_held && still_held),
+            Status::Ok => Ok(true),
             Status::BadStateid if response.was_resent => Ok(true),
             status => Err(status),
         }

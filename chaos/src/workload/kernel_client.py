@@ -1,6 +1,7 @@
 # The workload of a Linux client: it appends to its own log under a long-held lock, and reads and verifies files of
-# blocks. After each operation it prints `did KIND BEGUN SECONDS BYTES` or `failed KIND BEGUN SECONDS WHY`.
-import errno, fcntl, os, random, struct, threading, time
+# blocks. After each operation it prints `did KIND BEGUN SECONDS BYTES` or `failed KIND BEGUN SECONDS WHY`, and
+# after EIO under a lock `revoked KIND BEGUN SECONDS LOCKED`.
+import contextlib, errno, fcntl, io, os, random, struct, threading, time
 
 import kernel_jobs
 
@@ -9,12 +10,13 @@ BLOCK, MASK, MAGIC = 4096, (1 << 64) - 1, 0x464F524542415921
 random.seed(int(os.environ["SEED"]))
 
 
-def timed(kind, size, work):
+def timed(kind, size, work, locked=None):
     begun, clock = time.time(), time.monotonic()
     try:
         result = work()
     except OSError as error:
-        print(f"failed {kind} {begun:.6f} {time.monotonic() - clock:.6f} {errno.errorcode[error.errno]}", flush=True)
+        word, detail = ("revoked", locked) if locked and error.errno == errno.EIO else ("failed", errno.errorcode[error.errno])
+        print(f"{word} {kind} {begun:.6f} {time.monotonic() - clock:.6f} {detail}", flush=True)
         return None
     print(f"did {kind} {begun:.6f} {time.monotonic() - clock:.6f} {size}", flush=True)
     return result
@@ -43,30 +45,50 @@ def read(file, places=4):
     os.close(fd)
 
 
-def append(log, acked):
-    line = f"line {acked} of kernel {NUMBER}\n".encode()
+def line_of(number: int) -> bytes:
+    return f"line {number} of kernel {NUMBER}\n".encode()
+
+
+def lock_log(acked: int) -> tuple[io.FileIO, float]:
+    """Returns the log, and when it was locked. A failed line may have been written, and is dropped."""
+    log = io.FileIO(f"/mnt/data/logs/kernel-{NUMBER}", "a+")
+    fcntl.lockf(log, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    locked = time.time()
+    log.truncate(min(os.fstat(log.fileno()).st_size, sum(len(line_of(number)) for number in range(acked))))
+    return log, locked
+
+
+def append(log, locked, acked):
+    line = line_of(acked)
 
     def durably():
-        os.write(log, line)
+        log.write(line)
         os.fsync(log)
         return True
 
-    return acked + 1 if timed("write", len(line), durably) else acked
+    return timed("write", len(line), durably, locked)
 
 
-log = os.open(f"/mnt/data/logs/kernel-{NUMBER}", os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o644)
-fcntl.lockf(log, fcntl.LOCK_EX | fcntl.LOCK_NB)
 acked = 0
+held = lock_log(acked)
 print("MARK works", flush=True)
 told_to_stop = lambda: os.path.exists("/run/lab/stop")
 jobs = threading.Thread(target=kernel_jobs.work, args=(told_to_stop,))
 jobs.start()
 while not told_to_stop():
-    acked = append(log, acked)
+    if not held:
+        held = timed("open", 0, lambda: lock_log(acked))
+    elif append(*held, acked):
+        acked += 1
+    else:
+        with contextlib.suppress(OSError):
+            held[0].close()
+        held = None
     read(random.randrange(FIRST, END))
     # Large files are read directly from their stripe owners.
     read(random.randrange(1_000_000, 1_000_003), 256)
     time.sleep(0.1)
 jobs.join()
 print(f"acked {acked}", flush=True)
-os.close(log)
+if held:
+    held[0].close()

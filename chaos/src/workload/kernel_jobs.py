@@ -1,8 +1,9 @@
 # Applications that a Linux client runs in turn, alongside the operations that kernel_client.py times: a shared
 # database, a git repository, a render job, and a multipart upload from several clients. A failed job prints
-# `error JOB: WHY`. `jobs` counts successful jobs, and `spoilt` counts bytes that the cluster may have to read from the
-# source again.
+# `error TIME JOB: WHY`, or `revoked`, as kernel_client.py does, if the database's lock may have been. `jobs` counts successful
+# jobs, and `spoilt` counts bytes that the cluster may have to read from the source again.
 import contextlib, hashlib, os, sqlite3, struct, subprocess, time
+from collections.abc import Callable
 
 NUMBER, PLACE, KERNELS = (int(os.environ[name]) for name in ("NUMBER", "PLACE", "KERNELS"))
 HOME = "/mnt/data/jobs"
@@ -10,9 +11,13 @@ PART = 256 << 10
 PARTS = 8
 # The time within which a lock must be available again after a node has failed.
 LOCK_TIMEOUT = 120
+# A client that has waited this long drops its locks and tries again. Over NFSv3, it gets no further lock beside a revoked one.
+BUSY_TIMEOUT = 10
 # A repository is checked and replaced after this many commits. The check opens every object, so at the end of a long run
 # it would outlast the time that a client has to stop.
 COMMITS_MAX = 200
+# What SQLite makes of EIO under a revoked lock.
+REVOKED = [f"SQLITE_IOERR_{call}" for call in ("READ", "WRITE", "FSYNC", "LOCK", "RDLOCK", "UNLOCK")]
 
 
 class Failed(Exception):
@@ -34,26 +39,38 @@ class Database:
         self.path, self.rows = f"{HOME}/database-{PLACE % ((KERNELS + 1) // 2)}", 0
 
     def open(self):
-        base = sqlite3.connect(self.path, timeout=LOCK_TIMEOUT, isolation_level=None)
+        base = sqlite3.connect(self.path, timeout=BUSY_TIMEOUT, isolation_level=None)
         base.execute("PRAGMA synchronous = FULL")
         return base
 
+    def when_free(self, work: Callable[[sqlite3.Connection], None]) -> None:
+        for left in reversed(range(LOCK_TIMEOUT // BUSY_TIMEOUT)):
+            try:
+                with contextlib.closing(self.open()) as base:
+                    return work(base)
+            except sqlite3.OperationalError as error:
+                if error.sqlite_errorcode != sqlite3.SQLITE_BUSY or not left:
+                    raise
+
     def once(self):
-        base = self.open()
+        self.when_free(self.insert)
+        return 3 * (64 << 10)
+
+    def insert(self, base: sqlite3.Connection) -> None:
         base.execute("CREATE TABLE IF NOT EXISTS counted (who INTEGER, row INTEGER, PRIMARY KEY (who, row))")
         for _ in range(3):
             base.execute("BEGIN IMMEDIATE")
-            base.execute("INSERT INTO counted VALUES (?, ?)", (NUMBER, self.rows))
+            # A COMMIT that has failed may have taken effect.
+            base.execute("INSERT OR REPLACE INTO counted VALUES (?, ?)", (NUMBER, self.rows))
             base.execute("COMMIT")
             self.rows += 1
-        base.close()
-        return 3 * (64 << 10)
 
     def check(self):
-        base = self.open()
+        self.when_free(self.verify)
+
+    def verify(self, base: sqlite3.Connection) -> None:
         found = base.execute("SELECT count(*), coalesce(max(row) + 1, 0) FROM counted WHERE who = ?", (NUMBER,)).fetchone()
         whole = base.execute("PRAGMA integrity_check").fetchone()[0]
-        base.close()
         if found != (self.rows, self.rows) or whole != "ok":
             raise Failed(f"{found} of {self.rows} rows, {whole}")
 
@@ -166,12 +183,16 @@ def work(stop):
 
     def attempt(step, job):
         nonlocal done
+        begun = time.time()
         try:
             result = step()
             done += 1
             return result or 0
         except (OSError, sqlite3.Error, Failed, subprocess.SubprocessError) as error:
-            print(f"error {type(job).__name__}: {error}".replace("\n", " "), flush=True)
+            if getattr(error, "sqlite_errorname", None) in REVOKED:
+                print(f"revoked write {begun:.6f} {time.time() - begun:.6f} {begun:.6f}", flush=True)
+            else:
+                print(f"error {time.time():.6f} {type(job).__name__}: {error}".replace("\n", " "), flush=True)
             return 0
 
     os.makedirs(HOME, exist_ok=True)

@@ -96,7 +96,7 @@ impl<'net> KernelClients<'net> {
 fn record_output(client: u16, console: &str, recorder: &Recorder) {
     for line in console.lines() {
         match line.split(' ').collect::<Vec<_>>()[..] {
-            [word @ ("did" | "failed"), kind, start, elapsed, detail] => {
+            [word @ ("did" | "failed" | "revoked"), kind, start, elapsed, detail] => {
                 let (Ok(start), Ok(elapsed)) = (start.parse::<f64>(), elapsed.parse::<f64>()) else { continue };
                 let kind = match kind {
                     "open" => Kind::Open,
@@ -110,8 +110,9 @@ fn record_output(client: u16, console: &str, recorder: &Recorder) {
                 recorder.with_record(|record| {
                     record.operations.push(operation);
                     if !succeeded {
-                        let what = format!("kernel client, {kind:?}: {detail}");
-                        record.errors.push(Refusal { at_us: start_us + latency_us, client, what });
+                        let locked_us = detail.parse().ok().filter(|_| word == "revoked").map(|at| recorder.us_at(at));
+                        let what = format!("kernel client, {kind:?}: {}", locked_us.map_or(detail, |_| "EIO"));
+                        record.errors.push(Refusal { at_us: start_us + latency_us, client, what, locked_us });
                     } else if kind == Kind::Read {
                         record.blocks_checked += 8;
                     }
@@ -128,7 +129,11 @@ fn record_output(client: u16, console: &str, recorder: &Recorder) {
                 let (done, refetched) = (done.parse::<u64>().unwrap_or(0), refetched.parse::<u64>().unwrap_or(0));
                 recorder.with_record(|record| record.jobs = (record.jobs.0 + done, record.jobs.1 + refetched));
             }
-            ["error", ..] => recorder.record_error(client, format!("kernel client: {line}")),
+            ["error", time, ..] => {
+                let at_us = time.parse().map_or_else(|_| recorder.now_us(), |time| recorder.us_at(time));
+                let what = format!("kernel client: {line}");
+                recorder.record_refusal(Refusal { at_us, client, what, locked_us: None });
+            }
             _ => {}
         }
     }
