@@ -129,7 +129,7 @@ spec:
                     app: forebay
       containers:
         - name: forebay
-          image: registry.example.com/forebay:0.3.0
+          image: registry.example.com/forebay:0.4.0
           args: [serve, --config, /etc/forebay.toml, "--zone=$(ZONE)"]
           env:
             # Kubernetes 1.35 and later copy this label from the host to the pod. Without it, the node has no zone.
