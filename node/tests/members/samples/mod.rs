@@ -24,6 +24,8 @@ use crate::farm::{Farm, done};
 const FILES: [(&str, usize); 2] = [("small", 1000), ("large", (2 << 20) + 1000)];
 /// The first has the source's filehandles within its own, and the second has them in the filehandle table.
 const EXPORTS: [(&str, &str); 2] = [("short", "no_root_squash"), ("long", "no_root_squash,filehandles=table")];
+/// Their further options from cluster version 5 on. The source forgets its locks, so the lock that must last is local.
+const OPTIONS_OF_VERSION_5: [&str; 2] = [",locks=local", ",serve_stale=1d"];
 const HOLDER: &str = "holder";
 /// What the files hold while a sample is written, and afterwards.
 const STORED: u8 = 0;
@@ -122,9 +124,14 @@ impl Sample {
         Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("testdata/samples/{}-{kind}.tar.gz", self.release))
     }
 
+    /// Earlier releases assume who may use an export.
+    fn has_version_5(self) -> bool {
+        !["101499f", "71c7b94", "f027500", "dbca9236", "fa1b36be"].contains(&self.release)
+    }
+
     fn farm(self) -> Farm {
         let mut farm = Farm::at((30, self.net), self.nodes);
-        farm.is_plain = true;
+        farm.is_plain = !self.has_version_5();
         std::fs::write(farm.home.path().join("recovery"), RECOVERY_KEY).unwrap();
         farm
     }
@@ -138,7 +145,10 @@ impl Sample {
             "--backup=off".into(),
             "--lease-seconds=600".into(),
         ];
-        flags.extend(EXPORTS.map(|(name, options)| format!("--export=/{name}=nfs://{source}/data/{name},{options}")));
+        for ((name, options), further) in EXPORTS.into_iter().zip(OPTIONS_OF_VERSION_5) {
+            let further = if self.has_version_5() { further } else { "" };
+            flags.push(format!("--export=/{name}=nfs://{source}/data/{name},{options}{further}"));
+        }
         if self.nodes == 1 { farm.start_standalone(node, &flags) } else { farm.start_with(node, &flags) }
     }
 
@@ -354,4 +364,6 @@ samples! {
     standalone_fa1b36be: "fa1b36be", None, 1, 9;
     cluster_fa1b36be: "fa1b36be", None, 3, 10;
     unfinalised_fa1b36be: "fa1b36be", Some("dbca9236"), 3, 11;
+    standalone_567b1640: "567b1640", None, 1, 12;
+    cluster_567b1640: "567b1640", None, 3, 13;
 }

@@ -14,17 +14,18 @@ use crate::{
 };
 
 /// Exports with each option of any release at another value than its default. A release stores those that it knows.
-const OPTIONS: [(&str, &str); 4] = [
+const OPTIONS: [(&str, &str); 5] = [
     (
         "/cached",
-        "policy=read-mostly acregmin=7 acregmax=1.5m acdirmin=9s acdirmax=2h lookupcache=positive source_writers=none \
+        "*,rw policy=read-mostly acregmin=7 acregmax=1.5m acdirmin=9s acdirmax=2h lookupcache=positive source_writers=none \
          serve_stale=1d on_partition=serve readahead=3M prefetch=off fetch_written=on quota=1.5GiB ttl=2d \
          metadata=2MiB atime=off connections=2 slots=8 timeout=20s fail_after=5m delegations=on source_quotas=none \
          budget=bursting:1TiB budget_balance=10G budget_scope=cluster audit=on pnfs=off nfs3=off backup=visible",
     ),
-    ("/limited", "ro clients=10.0.0.0/8 all_squash anonuid=7 anongid=8 secure groups=server locks=off actimeo=500ms"),
+    ("/limited", "ro,clients=10.0.0.0/8 all_squash anonuid=7 anongid=8 secure groups=server locks=off actimeo=500ms"),
     ("/rules", "10.1.2.3(rw,no_root_squash) *(ro) sec=sys:krb5p tls=required certificate=*.farm.example source_tls=on"),
-    ("/found", "mountport=20490 discover=on include=/data/* exclude=/data/long follow_clients=on rescan=2h"),
+    ("/named", "@desks(rw) 10.0.0.0/8&@farm(ro) policy=one-second locks=source nocrossmnt"),
+    ("/found", "*,ro mountport=20490 discover=on include=/data/* exclude=/data/long follow_clients=on rescan=2h"),
 ];
 /// Releases do not report when their NVMe store has written its index, or when the leader has appended an entry.
 const FLUSH_TIME: Duration = Duration::from_secs(15);
@@ -50,7 +51,7 @@ impl Sample {
         }
         self.start_release(&mut farm, self.release);
         if self.nodes > 1 {
-            add_exports(&farm);
+            self.add_exports(&farm);
         }
         let leader = if self.nodes > 1 { farm.leader() } else { 0 };
         let (session, mut handles) = (farm.client(leader, HOLDER).await, Vec::new());
@@ -59,6 +60,10 @@ impl Sample {
         }
         let opened = stateid(&done(&session, [ops::putfh(&handles[1]), ops::open_fh("o", ops::BOTH, 0)]).await);
         done(&session, [ops::putfh(&handles[1]), ops::lock(opened, "p", LockType::Write, 0, 10)]).await;
+        if self.has_version_5() {
+            let opened = stateid(&done(&session, [ops::putfh(&handles[3]), ops::open_fh("o", ops::BOTH, 0)]).await);
+            done(&session, [ops::putfh(&handles[3]), ops::lock(opened, "at the source", LockType::Write, 0, 10)]).await;
+        }
         succeed(&farm, 0, &["warm", "/short", "/long"]);
         succeed(&farm, 0, &["pin", "/long/large"]);
         sleep(FLUSH_TIME).await;
@@ -84,21 +89,24 @@ impl Sample {
         arguments.extend(stored.iter().map(String::as_str));
         tar(&arguments, &self.archive(), farm.home.path());
     }
-}
 
-fn add_exports(farm: &Farm) {
-    for (name, options) in OPTIONS {
-        let scheme = if name == "/found" { "nfs3" } else { "nfs" };
-        let url = format!("{scheme}://{}/data/other", source_address(farm));
-        let mut accepted = Vec::new();
-        for option in options.split(' ').chain([""]) {
-            let export = [&[&*format!("{name}={url}")], &accepted[..], &[option]].concat().join(",");
-            // The status also fails for an export that is stored and cannot be served.
-            command(farm, 0, &["export", "rm", name]).output().unwrap();
-            command(farm, 0, &["export", "add", export.trim_end_matches(',')]).output().unwrap();
-            match exports(farm, 0).unwrap().iter().any(|(stored, _)| stored == name) {
-                true => accepted.push(option),
-                false => println!("{name}: {option} is refused"),
+    fn add_exports(self, farm: &Farm) {
+        for (name, options) in OPTIONS {
+            let scheme = if name == "/found" { "nfs3" } else { "nfs" };
+            // Its `source_tls` would apply to all locks at the source, which has no TLS.
+            let server = if name == "/rules" { farm.nfs(101) } else { source_address(farm) };
+            let url = format!("{scheme}://{server}/data/other");
+            let mut accepted = Vec::new();
+            for option in options.split(' ').chain([""]) {
+                let export = [&[&*format!("{name}={url}")], &accepted[..], &[option]].concat().join(",");
+                // The status also fails for an export that is stored and cannot be served.
+                command(farm, 0, &["export", "rm", name]).output().unwrap();
+                let mut add = command(farm, 0, &["export", "add", export.trim_end_matches(',')]);
+                add.args(self.has_version_5().then_some("--force")).output().unwrap();
+                match exports(farm, 0).unwrap().iter().any(|(stored, _)| stored == name) {
+                    true => accepted.push(option),
+                    false => println!("{name}: {option} is refused"),
+                }
             }
         }
     }
