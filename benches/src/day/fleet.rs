@@ -26,8 +26,8 @@ const SPOT_NOTICE: Duration = Duration::from_secs(120);
 const STOP_TIMEOUT: Duration = Duration::from_secs(90);
 /// The time that a machine needs to boot.
 const BOOT: Duration = Duration::from_secs(20);
-/// How long the link to the source stays cut.
-const CUT: Duration = Duration::from_secs(60);
+/// How long the link to the source stays cut. It is longer than the source's lease.
+const CUT: Duration = Duration::from_secs(120);
 /// After the day, a node joins or leaves at this interval.
 const CHURN_INTERVAL: Duration = Duration::from_secs(150);
 /// The share of a day that remains for the reboot, and for the work after it.
@@ -134,8 +134,8 @@ impl<'net> Day<'net> {
         self.event("shrink to 3", &nodes, |day| day.drain(&nodes))
     }
 
-    /// Cuts the link while a client of the farm holds the counter's lock. It writes once the workstation has taken that.
-    /// A node crashes meanwhile, and starts without its source.
+    /// Cuts the link while a client of the farm holds the counter's lock, so that its write is under way when the
+    /// workstation gets that lock. A node crashes meanwhile, and starts without its source.
     fn cut_link(&mut self) -> Result<()> {
         let deadline = self.now() + CUT;
         self.farm.counter.delay_next_holder(CUT / 2);

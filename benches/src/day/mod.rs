@@ -21,7 +21,7 @@ use anyhow::{Context, Result, ensure};
 use forebay_chaos::{
     harness::Harness,
     lab::{
-        cluster::{self, Cluster, SOURCE_LEASE},
+        cluster::{self, Cluster},
         net::Net,
     },
     plan::Plan,
@@ -52,6 +52,8 @@ const OUTSIDER: u16 = WORKSTATION + 1;
 const KERNELS: u16 = 4;
 const NFS3_KERNELS: u16 = 2;
 const LEASE: Duration = Duration::from_secs(60);
+/// As on Linux. The reboot of all nodes is shorter, so locks must outlast it.
+const SOURCE_LEASE: Duration = Duration::from_secs(90);
 const ROUND_TRIP: Duration = Duration::from_millis(20);
 /// Bytes per second of the link to the source, in each direction.
 const LINK_RATE: u64 = 12_500_000;
@@ -88,6 +90,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let node_options = vec!["--persistent-disks".into()];
     let setup = cluster::Options {
         lease_seconds,
+        source_lease: SOURCE_LEASE,
         node_options,
         has_link: true,
         further_exports: site::exports(),

@@ -2,7 +2,9 @@
 
 use std::ops::Range;
 
-use forebay_chaos::{lab::cluster::SOURCE_LEASE, record::Refusal};
+use forebay_chaos::record::Refusal;
+
+use super::SOURCE_LEASE;
 
 /// Holders use their locks within this time after the cut.
 const DISCOVERY_US: u64 = 60_000_000;
@@ -24,10 +26,10 @@ mod tests {
         const SECOND: u64 = 1_000_000;
         let is_explained = |(at, locked): (u64, Option<u64>)| {
             let (at_us, locked_us) = (at * SECOND, locked.map(|locked| locked * SECOND));
-            explains(&(100 * SECOND..160 * SECOND), &Refusal { at_us, client: 1, what: String::new(), locked_us })
+            explains(&(100 * SECOND..220 * SECOND), &Refusal { at_us, client: 1, what: String::new(), locked_us })
         };
-        assert_eq!([(170, Some(0)), (160, Some(104))].map(is_explained), [true; 2]);
-        let others = [(90, Some(80)), (130, Some(80)), (300, Some(80)), (170, Some(165)), (170, None)];
+        assert_eq!([(230, Some(0)), (220, Some(104))].map(is_explained), [true; 2]);
+        let others = [(90, Some(80)), (130, Some(80)), (300, Some(80)), (230, Some(225)), (230, None)];
         assert_eq!(others.map(is_explained), [false; 5]);
     }
 }

@@ -57,8 +57,6 @@ const LIGHT_NET: &str = "10.73.0.0/16";
 const ACCESS: &str = "*,rw,insecure";
 /// Timeout for a process to start serving and for a cluster to form.
 const START_TIMEOUT: Duration = Duration::from_secs(45);
-/// The lease that the source gives its clients.
-pub const SOURCE_LEASE: Duration = Duration::from_secs(10);
 /// Each node's `--cache-size`.
 pub const STORE_BYTES: u64 = 256 << 20;
 /// Each node's `--ram-cache`.
@@ -94,6 +92,8 @@ pub struct Options {
     pub nodes: usize,
     /// The NFSv4 client lease.
     pub lease_seconds: u32,
+    /// The lease that the source gives its clients.
+    pub source_lease: Duration,
     /// Extra options for every node, such as `--failover=reclaim`.
     pub node_options: Vec<String>,
     /// Environment variables for every node.
@@ -121,6 +121,7 @@ impl Default for Options {
             frontend: Frontend::Balancer,
             nodes: 3,
             lease_seconds: 15,
+            source_lease: Duration::from_secs(10),
             node_options: Vec::new(),
             environment: Vec::new(),
             clocks: false,
@@ -537,7 +538,7 @@ impl<'net> Cluster<'net> {
         for (name, _) in &self.options.further_exports {
             command.arg(format!("--export=/{name}=file://{},{ACCESS}", self.further_trees().join(name).display()));
         }
-        command.args([&format!("--lease-seconds={}", SOURCE_LEASE.as_secs()), "--grace-seconds=5"]);
+        command.args([&format!("--lease-seconds={}", self.options.source_lease.as_secs()), "--grace-seconds=5"]);
         self.source.child = Some(self.spawn(command, "source")?);
         self.wait_until("the source serves", |cluster| cluster.admin_get(SOURCE, "/healthz").is_ok())
     }

@@ -1,7 +1,7 @@
 # Applications that a Linux client runs in turn, alongside the operations that kernel_client.py times: a shared
 # database, a git repository, a render job, and a multipart upload from several clients. A failed job prints
-# `error TIME JOB: WHY`, or `revoked`, as kernel_client.py does, if the database's lock may have been. `jobs` counts successful
-# jobs, and `spoilt` counts bytes that the cluster may have to read from the source again.
+# `error TIME JOB: WHY`, or the `revoked` line of kernel_client.py if the database may have lost its lock. `jobs` counts
+# successful jobs, and `spoilt` counts bytes that the cluster may have to read from the source again.
 import contextlib, hashlib, os, sqlite3, struct, subprocess, time
 from collections.abc import Callable
 
