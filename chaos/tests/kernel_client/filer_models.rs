@@ -21,7 +21,9 @@ fn cp_git_and_sqlite_work_through_each_filer_model() -> Result<()> {
     let models = FilerModels::start(&net, filer.address())?;
     let export = |profile: Profile| {
         let source = profile.source(&format!("/mnt/filer/{}", profile.name));
-        format!("--export=/{}={source},*,rw,insecure,no_root_squash,actimeo=1s", profile.name)
+        // NFSv3 sources and EFS cannot hold the exclusive locks of SQLite.
+        let locks = if source.starts_with("nfs3:") || profile.name == "efs" { "local" } else { "on" };
+        format!("--export=/{}={source},*,rw,insecure,no_root_squash,actimeo=1s,locks={locks}", profile.name)
     };
     let exports = Profile::ALL.map(export).to_vec();
     let server = Server::start_in_cluster_with(&net, Vec::new(), 10, Behind::Directories, 0, exports)?;

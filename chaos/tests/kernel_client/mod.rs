@@ -217,7 +217,9 @@ fn read_delegations_avoid_rpcs_on_reopen(setup: Setup) -> Result<()> {
     (0..1000)
         .try_for_each(|number| fs::write(set.join(number.to_string()), format!("{number}\n").repeat(number % 90)))?;
     let digest = run(Command::new("sh").current_dir(&data).args(["-c", "cat $(seq -f set/%g 0 999) | md5sum"]))?;
-    let exports = vec![Export { name: "/data", directory: data, options: "rw,no_root_squash,delegations=read" }];
+    // With source locks, a client gets no delegation for a file that it may modify.
+    let options = "rw,no_root_squash,delegations=read,locks=local";
+    let exports = vec![Export { name: "/data", directory: data, options }];
     // Linux returns a delegation that has been unused for two thirds of a lease.
     let lease_seconds = 3 * LEASE_SECONDS;
     let mut server = setup.start_with_lease(&net, exports, Behind::Forebay, lease_seconds)?;
