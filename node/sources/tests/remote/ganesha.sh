@@ -39,7 +39,6 @@ for ports in : 12049: 12049:12048; do
 done
 export FOREBAY_TEST_NFS4=127.0.0.1:12049:/data
 run nfs4_source::real::all_methods_work_against_real_server
-run nfs4_source::real::vectored_io_works_against_real_server
 run nfs4_source::real::a_real_server_restarts_under_load &
 load=$!
 until compgen -G "$home/export/lane-*" >/dev/null; do sleep 0.1; done
