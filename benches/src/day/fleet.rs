@@ -134,7 +134,7 @@ impl<'net> Day<'net> {
         self.event("shrink to 3", &nodes, |day| day.drain(&nodes))
     }
 
-    /// Cuts the link while a client of the farm holds the counter's lock, so that its write is under way when the
+    /// Cuts the link while a client of the farm holds the counter's lock, so that its WRITE is in flight when the
     /// workstation gets that lock. A node crashes meanwhile, and starts without its source.
     fn cut_link(&mut self) -> Result<()> {
         let deadline = self.now() + CUT;
