@@ -60,9 +60,7 @@ impl Counter {
         if let Some(value) = self.add_one(client, &open, delay.unwrap_or_else(|| jitter(random, HOLD))).await {
             self.state().updates.push((client.number, value));
         }
-        if client.unlock(&open).await == Ok(false) {
-            client.record_error("the counter's lock was lost", Status::Io);
-        }
+        client.unlock(&open).await;
         client.close(open).await;
         Ok(())
     }

@@ -283,7 +283,8 @@ impl Job<'_> {
         let (mut version, mut reads) = (None, BTreeSet::new());
         for range in ranges {
             let data = self.read_range(&open, range.clone()).await?;
-            let versions = version.map_or(file.oldest_version(began_us)..=file.latest_version(), |seen| seen..=seen);
+            let possible = || file.oldest_version(began_us)..=file.latest_version();
+            let versions = version.map_or_else(possible, |seen| seen..=seen);
             version = versions.clone().find(|version| data == part(&self.farm.files.content(file, *version), &range));
             self.verify(&format!("{} in one of the versions {versions:?}", file.path), &range, version.is_some())?;
             self.trace(digest(&file.path, version.unwrap_or_default()), file.size, &range, &mut reads);

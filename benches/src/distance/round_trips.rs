@@ -194,7 +194,8 @@ struct Way {
 impl std::fmt::Display for Way {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "NFSv{}, {}", self.version, self.route.label().0)?;
-        self.policy.map_or(Ok(()), |policy| write!(f, ", {}", name_of(&policy)))
+        let policy = self.policy.filter(|_| self.route.is_forebay());
+        policy.map_or(Ok(()), |policy| write!(f, ", {}", name_of(&policy)))
     }
 }
 

@@ -113,9 +113,6 @@ impl Route {
     pub(super) fn passes(self, options: &Options) -> &'static [Pass] {
         if self == Self::Direct || options.cold_only {
             &[Pass::Cold]
-        } else if matches!(self, Self::KnfsdExact | Self::KnfsdOneSecond) {
-            // They keep no user's rights from one pass to the next.
-            &[Pass::Cold, Pass::Warm]
         } else {
             &[Pass::Cold, Pass::Warm, Pass::OtherUser]
         }

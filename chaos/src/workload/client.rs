@@ -324,18 +324,14 @@ impl Client {
         }
     }
 
-    /// Releases the lock. Returns `false` if it had already been lost.
-    pub async fn unlock(&self, open: &Open) -> Result<bool, Status> {
-        let Some(Locked { offset, length, .. }) = *open.lock.lock() else { return Ok(false) };
+    /// Releases the lock. Records an error if it had already been lost.
+    pub async fn unlock(&self, open: &Open) {
+        let lost = || self.record_error("a lock was lost", Status::Io);
+        let Some(Locked { offset, length, .. }) = *open.lock.lock() else { return lost() };
         let response = self.call_under_lock(Kind::Lock, open, |stateid| ops::locku(stateid, (offset, length))).await;
-        let Some(lock) = open.lock.lock().take() else { return Ok(false) };
+        let Some(lock) = open.lock.lock().take() else { return lost() };
         if response.status() == Status::AdminRevoked {
             self.call_with_retry(None, || vec![ops::free_stateid(lock.stateid)]).await;
-        }
-        match response.status() {
-            Status::Ok => Ok(true),
-            Status::BadStateid if response.was_resent => Ok(true),
-            status => Err(status),
         }
     }
 }

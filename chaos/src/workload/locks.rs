@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use forebay_proto::nfs4::{Status, open};
+use forebay_proto::nfs4::open;
 
 use super::{client::Client, corpus::jitter};
 use crate::{random::Random, record::Hold};
@@ -28,12 +28,9 @@ pub async fn contend(client: Arc<Client>, mut random: Random, pause: Duration) {
                 let hold_time = if random.below(4) == 0 { pause * 20 } else { pause };
                 tokio::time::sleep(hold_time).await;
                 let until_us = client.valid_until(from_us);
-                let was_held = client.unlock(&open).await;
+                client.unlock(&open).await;
                 let hold = Hold { client: client.number, range: range as u32, from_us, until_us };
                 client.recorder.with_record(|record| record.lock_holds.push(hold));
-                if matches!(was_held, Ok(false)) {
-                    client.record_error("a lock was lost", Status::Io);
-                }
             }
             Ok(false) => {}
             Err(status) => client.record_error("LOCK", status),

@@ -69,7 +69,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
 pub(super) fn print_row(line: ClusterLine) {
     match line {
         ClusterLine::Extra(ExtraLine::Estimate { files, bytes: size, cache_bytes }) => {
-            let verdict = if size > cache_bytes { "; they do not all fit" } else { "" };
+            let verdict = if size > cache_bytes { "; they do not all fit, unless they are sparse" } else { "" };
             eprintln!("found {files} files, {}, for a cache of {}{verdict}", show_size(size), show_size(cache_bytes));
         }
         ClusterLine::Extra(ExtraLine::Node { node, path, totals }) if totals.bytes > 0 => {

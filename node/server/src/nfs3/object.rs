@@ -81,10 +81,14 @@ fn holder(cx: &Context<'_>, &Fattr { kind, fsid, fileid, .. }: &Fattr) -> Option
     (kind == FileType::Directory && nfs3_sender(cx) == Stateless::Nfs3).then_some((cx.caller.address, fsid, fileid))
 }
 
-/// Whether `ctime` is the object's, or the provisional form of it that the caller has received.
+/// The provisional form of the object's ctime, if the caller has received one.
+fn provisional_ctime(cx: &Context<'_>, attributes: &Fattr) -> Option<nfs3::NfsTime> {
+    cx.server.provisional_ctimes.sent(holder(cx, attributes)?, attributes.changed)
+}
+
+/// Whether `ctime` is the object's, or its provisional form.
 pub(super) fn has_ctime(cx: &Context<'_>, attributes: &Fattr, ctime: nfs3::NfsTime) -> bool {
-    let sent = holder(cx, attributes).and_then(|it| cx.server.provisional_ctimes.sent(it, attributes.changed));
-    ctime == attributes.changed || Some(ctime) == sent
+    ctime == attributes.changed || Some(ctime) == provisional_ctime(cx, attributes)
 }
 
 /// As [`attributes_of`], for a reply. See [`revalidated`].
@@ -100,10 +104,7 @@ pub(super) fn revalidated(cx: &Context<'_>, attributes: Fattr) -> Fattr {
 
 /// Returns optional post-operation attributes, if that needs no waiting and would not end a provisional ctime.
 pub fn cached_attributes(cx: &Context<'_>, node: &Node) -> Option<Fattr> {
-    let attributes = converted(cx, node, |file| file.attributes_cached(cx.began))?;
-    let is_held =
-        holder(cx, &attributes).is_some_and(|it| cx.server.provisional_ctimes.sent(it, attributes.changed).is_some());
-    (!is_held).then_some(attributes)
+    converted(cx, node, |file| file.attributes_cached(cx.began)).filter(|it| provisional_ctime(cx, it).is_none())
 }
 
 /// As [`cached_attributes`], for a directory that was listed after `cookie`.
