@@ -16,7 +16,6 @@ const LIFETIME: Duration = Duration::from_secs(3);
 impl Recovery {
     /// Why a new node must not bootstrap the cluster. If the backups cannot be searched, it may only if `is_first_start`.
     async fn objection(&self, is_first_start: bool) -> Option<String> {
-        *self.alone_at.lock() = Some(Instant::now());
         self.keys.as_ref()?;
         let recent = self.objection.lock().clone().filter(|(at, _)| at.elapsed() < LIFETIME);
         let objection = match recent {

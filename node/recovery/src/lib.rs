@@ -126,8 +126,7 @@ pub struct Recovery {
     is_astray: AtomicBool,
     reclaim: Duration,
     requests: tokio::sync::Mutex<mpsc::Receiver<Request>>,
-    /// For a new node: when it last found no member, and its objection to a bootstrap with the time of that.
-    alone_at: Mutex<Option<Instant>>,
+    /// A new node's objection to a bootstrap, with its time.
     objection: Mutex<Option<(Instant, Objection)>>,
     /// When and why the last attempt to restore a final backup failed.
     failure: Mutex<Option<(Instant, String)>>,
@@ -162,7 +161,6 @@ impl Recovery {
             is_astray: AtomicBool::default(),
             reclaim,
             requests: tokio::sync::Mutex::new(requests),
-            alone_at: Mutex::default(),
             objection: Mutex::default(),
             failure: Mutex::default(),
             obstacle: Mutex::default(),

@@ -4,14 +4,12 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use forebay_cluster::join::{Search, Sighting};
+use forebay_cluster::join::{Census, Search, Sighting};
 use forebay_meta::state::{NodeId, RecoveryRecord};
 
 use super::{CONFIRMATION_DELAY, Recovery, Request, Restart, places::Claims, survey::places_of, upkeep::commit};
 use crate::backup::{data_dir, facts::Facts, generations::Basis};
 
-/// Longer than a round of a joining node.
-const ALONE_FOR: Duration = Duration::from_secs(20);
 /// Lets the reply reach the operator before the process restarts.
 const REPLY_TIME: Duration = Duration::from_millis(300);
 
@@ -48,9 +46,8 @@ impl Recovery {
         let absent = match search {
             Some(search) => check_survivors(search).await?,
             None => {
-                let is_alone = self.alone_at.lock().is_some_and(|at| at.elapsed() < ALONE_FOR);
                 ensure!(
-                    is_alone,
+                    self.joining.census.get().is_some_and(Census::is_alone),
                     "this node is a new one, and the cluster may run: see `forebay status`, and run this command on a member"
                 );
                 "all nodes of the old cluster".to_owned()

@@ -56,6 +56,11 @@ impl Census {
         Some(self.service.describe()).into()
     }
 
+    /// Whether this node is a new one whose latest round has found no member.
+    pub fn is_alone(&self) -> bool {
+        matches!(self.me(), Answer::New(_)) && self.service.is_alone.load(Ordering::SeqCst)
+    }
+
     /// While this is set, the others get [`Answer::Unknown`] from this node.
     pub fn set_recovering(&self, is_recovering: bool) {
         self.service.is_recovering.store(is_recovering, Ordering::SeqCst);

@@ -9,7 +9,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::{Duration, SystemTime},
 };
 
@@ -133,7 +133,11 @@ impl Attempt<'_> {
                     }
                 }
                 // A discovery failure must not lead to a bootstrap: other nodes may exist.
-                Err(reason) => format!("cannot discover seeds: {reason}"),
+                Err(reason) => {
+                    self.gate.is_alone.store(false, Ordering::SeqCst);
+                    self.gate.may_vote.store(false, Ordering::SeqCst);
+                    format!("cannot discover seeds: {reason}")
+                }
             };
             if status != logged {
                 tracing::info!(cluster = self.token.name, "{status}");
@@ -165,17 +169,19 @@ impl Attempt<'_> {
         replies: &[(SocketAddr, Result<JoinReply, String>)],
     ) -> Result<RoundOutcome, JoinError> {
         let members: Vec<_> = replies.iter().filter(|(_, reply)| matches!(reply, Ok(JoinReply::Member))).collect();
-        if !members.is_empty() {
-            // Each gets its turn, because one may be cut off from the quorum.
-            return self.join(members[round % members.len()].0).await;
-        }
         let rejection = replies.iter().find_map(|(address, reply)| {
             Some(format!("{address}: {}", reply.as_ref().err().filter(|error| client::is_rejection(error))?))
         });
         let are_all_new = replies.iter().filter(|(_, reply)| reply.is_ok()).count() >= total;
-        if rejection.is_none()
-            && let Some(objection) = self.seeds.objection(are_all_new).await
-        {
+        let is_alone = members.is_empty() && rejection.is_none();
+        self.gate.is_alone.store(is_alone, Ordering::SeqCst);
+        let objection = if is_alone { self.seeds.objection(are_all_new).await } else { None };
+        self.gate.may_vote.store(is_alone && objection.is_none(), Ordering::SeqCst);
+        if !members.is_empty() {
+            // Each gets its turn, because one may be cut off from the quorum.
+            return self.join(members[round % members.len()].0).await;
+        }
+        if let Some(objection) = objection {
             return Ok(RoundOutcome::Waiting(objection));
         }
         let candidates = replies.iter().filter_map(|(address, reply)| match reply {
@@ -307,5 +313,95 @@ impl Attempt<'_> {
         self.gate.become_member(&membership)?;
         tracing::info!(cluster = self.token.name, id = %cluster, nodes = votes, "bootstrapping a new cluster");
         Ok(RoundOutcome::Member(membership))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use async_trait::async_trait;
+    use bytes::Bytes;
+    use forebay_fixtures::{apply, in_virtual_time};
+    use futures_util::future::select_all;
+
+    use super::*;
+    use crate::{
+        host::Binding,
+        transport::{JoinHandler as _, PeerAuth},
+    };
+
+    /// The nodes, whose ports are their indices.
+    struct Nodes(Vec<Arc<JoinService>>);
+
+    #[async_trait]
+    impl JoinTransport for Nodes {
+        async fn call_join(
+            &self,
+            address: SocketAddr,
+            request: &(dyn for<'a> Fn(&'a Binding) -> Bytes + Sync),
+            _: Duration,
+        ) -> Result<(Binding, Bytes), String> {
+            let proof = PeerAuth::anonymous(Binding::default(), address);
+            Ok((
+                proof.binding,
+                self.0[usize::from(address.port())].knock(&proof, request(&proof.binding)).await.unwrap(),
+            ))
+        }
+    }
+
+    #[derive(Clone, Copy, Debug)]
+    enum Backups {
+        Absent,
+        Found,
+        Unanswered,
+    }
+
+    #[async_trait]
+    impl Seeds for Backups {
+        async fn names(&self) -> Result<Vec<String>, String> {
+            Ok((0..3).map(|port| format!("127.0.0.1:{port}")).collect())
+        }
+
+        async fn objection(&self, _: bool) -> Option<String> {
+            match self {
+                Self::Absent => None,
+                Self::Found => Some("there is a backup".into()),
+                Self::Unanswered => std::future::pending().await,
+            }
+        }
+    }
+
+    /// Whether three new nodes bootstrap within a minute, if the search for backups has this result at one of them.
+    async fn bootstraps(result: Backups, at: usize) -> bool {
+        let (home, token) = (tempfile::tempdir().unwrap(), TokenKey::new(b"0123456789abcdef", "c"));
+        let mut parts = [0, 1, 2].map(|node: u8| {
+            let files = MembershipFiles::open(&home.path().join(node.to_string())).unwrap();
+            let key = files.key().unwrap();
+            (JoinService::new(token.clone(), files.clone(), &key, Some(3)).unwrap(), key, files)
+        });
+        parts.sort_by_key(|(gate, ..)| gate.instance);
+        let nodes = Nodes(parts.iter().map(|(gate, ..)| gate.clone()).collect());
+        let run = async |node: usize| {
+            let ((gate, key, files), [nfs, peer, control, zone]) = (&parts[node], Default::default());
+            let description = NodeDescription { nfs, peer, control, zone, weight: 1, may_vote: true };
+            let seeds = Arc::new(if node == at { result } else { Backups::Absent });
+            let joiner = Joiner { token: token.clone(), seeds, expect: Some(3), description, gate, key, files };
+            joiner.run_over(&nodes).await.unwrap()
+        };
+        let first = select_all([0, 1, 2].map(|node| Box::pin(run(node))));
+        let has_bootstrapped = tokio::time::timeout(Duration::from_secs(60), first).await.is_ok();
+        assert!(
+            nodes.0[at].is_alone.load(Ordering::SeqCst),
+            "`forebay recover` needs it, however long the search takes"
+        );
+        has_bootstrapped
+    }
+
+    #[apply(in_virtual_time)]
+    async fn no_node_is_outvoted_about_a_backup() {
+        for node in 0..3 {
+            assert!(bootstraps(Backups::Absent, node).await);
+            assert!(!bootstraps(Backups::Found, node).await, "{node}");
+            assert!(!bootstraps(Backups::Unanswered, node).await, "{node}");
+        }
     }
 }

@@ -4,7 +4,7 @@
 //!
 //! * A request has no effect unless its HMAC is valid.
 //! * A node votes for one candidate at a time, and the vote is on disk before it is sent.
-//! * A member never votes, even while it restarts.
+//! * A member never votes, even while it restarts. Nor does a node that has evidence of a cluster, or has not looked.
 
 use std::{
     sync::{
@@ -56,6 +56,10 @@ pub struct JoinService {
     /// A draining node admits no others. If it is the last, they continue from its final backup.
     pub(crate) is_draining: AtomicBool,
     pub(super) is_recovering: AtomicBool,
+    /// In the joiner's latest round, no seed was a member or rejected the token.
+    pub(super) is_alone: AtomicBool,
+    /// Nor was there other evidence of a cluster.
+    pub(super) may_vote: AtomicBool,
     member: OnceLock<(MetadataStore, Membership)>,
     pub(crate) whereabouts: OnceLock<Arc<Whereabouts>>,
 }
@@ -85,6 +89,8 @@ impl JoinService {
             is_member,
             is_draining: AtomicBool::new(false),
             is_recovering: AtomicBool::new(false),
+            is_alone: AtomicBool::new(false),
+            may_vote: AtomicBool::new(false),
             member: OnceLock::new(),
             whereabouts: OnceLock::new(),
         }))
@@ -237,7 +243,9 @@ impl JoinHandler for JoinService {
             JoinRequest::Inquire => self.describe(),
             _ if has_joined => JoinReply::Member,
             JoinRequest::Hello => JoinReply::Candidate { instance: self.instance, expect: self.expect },
-            JoinRequest::Vote { founder, round } => JoinReply::Voted(self.grant_vote(founder, round)),
+            JoinRequest::Vote { founder, round } => {
+                JoinReply::Voted(self.may_vote.load(Ordering::SeqCst) && self.grant_vote(founder, round))
+            }
             JoinRequest::Release { founder, round } => JoinReply::Voted(!self.release_vote(founder, round)),
         };
         Ok(encode(&ReplyEnvelope { mac: token.mac("door", &proof.binding), reply }))
