@@ -42,6 +42,8 @@ pub(crate) struct ConnectionLoad {
     pub(crate) local: OnceLock<std::net::IpAddr>,
     /// The client's own connection comes from a reserved port.
     pub(crate) has_reserved_port: AtomicBool,
+    /// The client has closed the connection, or it has failed.
+    is_closed: AtomicBool,
     lock_calls: AtomicU64,
     /// See [`crate::state::callers::Callers::record`].
     last_caller: AtomicU64,
@@ -65,6 +67,14 @@ pub(crate) struct ConnectionLoad {
 }
 
 impl ConnectionLoad {
+    pub(crate) fn set_closed(&self) {
+        self.is_closed.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Relaxed)
+    }
+
     /// Records the client's port. A proxy that names no client has port 0.
     pub(crate) fn set_port(&self, port: u16) {
         self.has_reserved_port.store((1..1024).contains(&port), Ordering::Relaxed);
@@ -195,6 +205,10 @@ impl<'a> Admission<'a> {
     /// Whether the client has not taken the connection's earlier replies yet.
     pub(crate) fn has_unsent_replies(&self) -> bool {
         self.load.has_unsent.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.load.is_closed()
     }
 
     /// Whether the connection's floating address has moved to another node.

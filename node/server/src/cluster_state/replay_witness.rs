@@ -5,24 +5,27 @@
 //! records each non-idempotent call at one other node, the witness, before it sends the call. The adopting node looks
 //! for that record before it reports a failure. Replies are not stored.
 //!
-//! The record is removed once the client must have received its reply, since a later identical call is a new one, as
-//! from a script that uses a directory as a lock. Records are lost if both nodes fail together.
+//! An NFSv4 record is removed once the client must have received its reply, since a later identical call is a new one,
+//! as from a script that uses a directory as a lock. An NFSv3 record stays until it expires: it matches only one
+//! transaction ID, and its client can lose the reply and move while the node lives. Records are lost if both nodes fail
+//! together.
 
 use std::{
-    collections::{HashMap, VecDeque},
+    collections::{BTreeMap, VecDeque},
+    ops::RangeInclusive,
     sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 
 use async_trait::async_trait;
 use forebay_cluster::{
-    control::{Control, ThisNode, Topic},
+    control::{CallError, Control, ThisNode, Topic},
     peer_set::PeerSet,
     rpc::{self, Postcard, Rpc, Service},
 };
 use forebay_meta::{
     MetadataStore,
-    state::{NodeId, NodeState},
+    state::{NodeId, NodeState, State},
 };
 use forebay_proto::nfs4::ClientId;
 use forebay_telemetry::panics::permanent;
@@ -35,7 +38,11 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
-/// Maximum number of records: a few minutes of calls, in two megabytes.
+use crate::server::fencing::{RETRY, WAIT_MAX};
+
+/// The client ID for all NFSv3 clients. Their calls differ by machine name and transaction ID.
+pub(crate) const WITHOUT_SESSION: ClientId = ClientId(u64::MAX);
+/// Maximum number of records in a log: a few minutes of calls, in eight megabytes.
 const CALLS_MAX: usize = 1 << 16;
 /// Lifetime of a record. Clients reconnect within half a minute, and may then get DELAY.
 const RECORD_TTL: Duration = Duration::from_secs(180);
@@ -46,9 +53,6 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(1);
 const PRUNE_BATCH: usize = 1024;
 /// Maximum number of records in flight. Beyond it the witness is overloaded, and calls proceed without a record.
 const IN_FLIGHT_MAX: usize = 512;
-
-/// No process has this epoch.
-const NO_EPOCH: u32 = 0;
 
 /// A record that was sent to a witness.
 #[derive(Debug)]
@@ -67,7 +71,7 @@ impl Record {
 }
 
 /// A client ID and the digest of a call.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Call {
     client: u64,
     digest: u64,
@@ -93,45 +97,69 @@ impl Rpc for Message {
     type ResponseEncoding = Postcard;
 }
 
-#[derive(Debug)]
-struct LoggedCall {
-    call: Call,
-    /// The boot epoch of the process that began the call.
-    epoch: u32,
-    at: Instant,
+/// Recorded calls, each with a number that increases with its time.
+#[derive(Debug, Default)]
+struct CallLog {
+    by_number: BTreeMap<u64, Call>,
+    times: BTreeMap<(Call, u64), Instant>,
 }
 
-/// Recorded calls, oldest first.
-#[derive(Debug, Default)]
-struct CallLog(VecDeque<LoggedCall>);
-
 impl CallLog {
-    fn add(&mut self, call: Call, epoch: u32, now: Instant) {
-        while self.0.len() >= CALLS_MAX || self.0.front().is_some_and(|old| now.duration_since(old.at) > RECORD_TTL) {
-            self.0.pop_front();
-        }
-        self.0.push_back(LoggedCall { call, epoch, at: now });
+    fn add(&mut self, call: Call, now: Instant) {
+        let number = self.by_number.last_key_value().map_or(0, |(last, _)| last + 1);
+        self.by_number.insert(number, call);
+        self.times.insert((call, number), now);
+        self.expire(now);
     }
 
-    fn remove(&mut self, calls: &[Call], epoch: u32) {
-        let mut counts = HashMap::<Call, usize>::new();
-        calls.iter().for_each(|call| *counts.entry(*call).or_default() += 1);
-        // Remove the oldest records first, since the same call may have begun again.
-        self.0.retain(|logged| {
-            match counts.get_mut(&logged.call).filter(|remaining| logged.epoch == epoch && **remaining > 0) {
-                Some(remaining) => {
-                    *remaining -= 1;
-                    false
-                }
-                None => true,
-            }
-        });
+    /// Removes the records that are too old, or too many.
+    fn expire(&mut self, now: Instant) {
+        while let Some((&number, &call)) = self.by_number.first_key_value()
+            && (self.by_number.len() > CALLS_MAX || self.find(call..=call, now) != Some(number))
+        {
+            self.discard(call, number);
+        }
+    }
+
+    fn discard(&mut self, call: Call, number: u64) {
+        self.by_number.remove(&number);
+        self.times.remove(&(call, number));
+    }
+
+    /// The number of the first record of these calls that has not expired.
+    fn find(&self, calls: RangeInclusive<Call>, now: Instant) -> Option<u64> {
+        let mut records = self.times.range((*calls.start(), 0)..=(*calls.end(), u64::MAX));
+        records.find(|(_, at)| now.duration_since(**at) <= RECORD_TTL).map(|((_, number), _)| *number)
+    }
+
+    /// Removes the oldest record of a call, since the same call may have begun again. `false`: there is none.
+    fn remove(&mut self, call: Call, now: Instant) -> bool {
+        self.find(call..=call, now).map(|number| self.discard(call, number)).is_some()
+    }
+
+    fn contains(&self, call: Call, now: Instant) -> bool {
+        self.find(call..=call, now).is_some()
+    }
+}
+
+/// Other nodes' records. Each process has its own logs, so that a survivor's records do not displace a failed node's.
+#[derive(Debug, Default)]
+struct Witnessed(BTreeMap<(u32, bool), CallLog>);
+
+impl Witnessed {
+    /// NFSv3 records stay longer, so they have a separate log.
+    fn log(&mut self, call: Call, epoch: u32) -> &mut CallLog {
+        self.0.entry((epoch, call.client == WITHOUT_SESSION.0)).or_default()
     }
 
     /// Whether a process other than `requester`, which has just recorded its own attempt, has begun the call.
     fn contains(&self, call: Call, requester: u32, now: Instant) -> bool {
-        let recent = self.0.iter().rev().take_while(|logged| now.duration_since(logged.at) <= RECORD_TTL);
-        recent.into_iter().any(|logged| logged.call == call && logged.epoch != requester)
+        self.0.iter().any(|((epoch, _), log)| *epoch != requester && log.contains(call, now))
+    }
+
+    fn expire(&mut self, now: Instant) {
+        self.0.values_mut().for_each(|log| log.expire(now));
+        self.0.retain(|_, log| !log.times.is_empty());
     }
 }
 
@@ -145,26 +173,16 @@ struct OwnCalls {
 }
 
 impl OwnCalls {
-    fn abandon(&mut self, call: Call, now: Instant) {
-        self.abandoned.add(call, NO_EPOCH, now);
-    }
-
-    fn is_abandoned(&self, call: Call, now: Instant) -> bool {
-        // Any epoch but that of the entries.
-        self.abandoned.contains(call, !NO_EPOCH, now)
-    }
-
-    /// Does nothing if the call was abandoned, or the queue is full.
+    /// Does nothing for NFSv3, if the call was abandoned, or if the queue is full.
     fn finish(&mut self, call: Call, now: Instant) {
-        if self.finished.len() < CALLS_MAX && !self.is_abandoned(call, now) {
+        if call.client != WITHOUT_SESSION.0 && self.finished.len() < CALLS_MAX && !self.abandoned.contains(call, now) {
             self.finished.push_back((call, now));
         }
     }
 
     /// Finishes an abandoned call that was retried here. `false`: there is none.
     fn take_abandoned(&mut self, call: Call, now: Instant) -> bool {
-        let is_abandoned = self.is_abandoned(call, now);
-        self.abandoned.remove(&[call], NO_EPOCH);
+        let is_abandoned = self.abandoned.remove(call, now);
         if is_abandoned {
             self.finish(call, now);
         }
@@ -184,7 +202,7 @@ pub(crate) struct ReplayWitness {
     epoch: u32,
     metadata: MetadataStore,
     control: Arc<dyn Control>,
-    witnessed: Mutex<CallLog>,
+    witnessed: Mutex<Witnessed>,
     own: Mutex<OwnCalls>,
     /// Other nodes' records that have turned a retry into a success here.
     used: Mutex<CallLog>,
@@ -239,17 +257,13 @@ impl ReplayWitness {
 
     /// Records a call that this node abandoned when its lease ended. The client may retry it here.
     pub(crate) fn record_abandoned(&self, client: ClientId, digest: u64) {
-        self.own.lock().abandon(Call { client: client.0, digest }, Instant::now());
+        self.own.lock().abandoned.add(Call { client: client.0, digest }, Instant::now());
     }
 
     /// Whether this node has abandoned a call of the client that may still be retried.
     pub(crate) fn has_abandoned(&self, client: ClientId) -> bool {
-        self.own
-            .lock()
-            .abandoned
-            .0
-            .iter()
-            .any(|logged| logged.call.client == client.0 && logged.at.elapsed() <= RECORD_TTL)
+        let [first, last] = [0, u64::MAX].map(|digest| Call { client: client.0, digest });
+        self.own.lock().abandoned.find(first..=last, Instant::now()).is_some()
     }
 
     /// Uses up the record of an abandoned call. `false`: there is none.
@@ -260,13 +274,13 @@ impl ReplayWitness {
     /// Marks another node's record as used: one execution explains one retry. `false`: it was used before.
     pub(crate) fn use_once(&self, client: ClientId, digest: u64) -> bool {
         let (call, mut used, now) = (Call { client: client.0, digest }, self.used.lock(), Instant::now());
-        let is_first = !used.contains(call, self.epoch, now);
-        used.add(call, NO_EPOCH, now);
+        let is_first = !used.contains(call, now);
+        used.add(call, now);
         is_first
     }
 
     /// Queues a finished call, so that its record at the witness is removed after `ANSWERED_AFTER`. Called just before
-    /// the reply is sent. Does nothing if the call was abandoned, or the queue is full.
+    /// the reply is sent.
     pub fn end_call(&self, client: ClientId, digest: u64) {
         self.own.lock().finish(Call { client: client.0, digest }, Instant::now());
     }
@@ -280,14 +294,22 @@ impl ReplayWitness {
         // Ask all nodes, because the membership may have changed since the witness was chosen.
         let message = Message::Query { call, epoch: self.epoch };
         let others = self.metadata.read(|state| PeerSet::Live.ids(state, self.me));
-        let query = |node| rpc::call(&*self.control, node, &message);
-        let mut replies: FuturesUnordered<_> = others.into_iter().map(query).collect();
-        while let Some(reply) = replies.next().await {
-            if reply == Ok(true) {
-                return true;
+        let replies: FuturesUnordered<_> = others.into_iter().map(|node| self.ask(node, &message)).collect();
+        replies.any(std::future::ready).await
+    }
+
+    /// Repeats a query while a node that has a lease does not answer, for up to [`WAIT_MAX`].
+    async fn ask(&self, node: NodeId, query: &Message) -> bool {
+        let began = Instant::now();
+        let is_active = |state: &State| state.nodes.node(node).is_some_and(|it| PeerSet::Active.includes(it.state));
+        loop {
+            match rpc::call(&*self.control, node, query).await {
+                Err(CallError::Unknown(_)) if began.elapsed() < WAIT_MAX && self.metadata.read(is_active) => {
+                    tokio::time::sleep(RETRY).await;
+                }
+                reply => return reply == Ok(true),
             }
         }
-        false
     }
 
     /// The witness is the next serving node by ID, so that each node is the witness of one other.
@@ -299,11 +321,12 @@ impl ReplayWitness {
     }
 }
 
-/// Periodically removes the records of answered calls at the witness.
+/// Periodically removes the records of answered calls at the witness, and expired ones here.
 async fn prune_answered(this: Weak<ReplayWitness>) {
     loop {
         tokio::time::sleep(PRUNE_INTERVAL).await;
         let Some(this) = this.upgrade() else { return };
+        this.witnessed.lock().expire(Instant::now());
         loop {
             let calls = this.own.lock().take_answered(Instant::now());
             let (is_last, Some(witness)) = (calls.len() < PRUNE_BATCH, this.witness()) else { break };
@@ -322,15 +345,17 @@ async fn prune_answered(this: Weak<ReplayWitness>) {
 #[async_trait]
 impl Service<Message> for ReplayWitness {
     async fn handle(&self, _from: NodeId, message: Message) -> Option<bool> {
-        let now = Instant::now();
+        let (mut witnessed, now) = (self.witnessed.lock(), Instant::now());
         Some(match message {
             Message::Record { call, epoch } => {
-                self.witnessed.lock().add(call, epoch, now);
+                witnessed.log(call, epoch).add(call, now);
                 true
             }
-            Message::Query { call, epoch } => self.witnessed.lock().contains(call, epoch, now),
+            Message::Query { call, epoch } => witnessed.contains(call, epoch, now),
             Message::Remove { calls, epoch } => {
-                self.witnessed.lock().remove(&calls, epoch);
+                for call in calls {
+                    witnessed.log(call, epoch).remove(call, now);
+                }
                 true
             }
         })
@@ -338,49 +363,4 @@ impl Service<Message> for ReplayWitness {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn message_bytes_are_stable() {
-        let (call, epoch) = (Call { client: 5, digest: 6 }, 7);
-        let bytes = |message: Message| forebay_cluster::codec::encode(&message).to_vec();
-        assert_eq!(bytes(Message::Record { call, epoch }), [1_u8, 0, 5, 6, 7]);
-        assert_eq!(bytes(Message::Query { call, epoch }), [1_u8, 1, 5, 6, 7]);
-        assert_eq!(bytes(Message::Remove { calls: vec![call], epoch }), [1_u8, 2, 1, 5, 6, 7]);
-    }
-
-    #[test]
-    fn record_of_an_abandoned_call_stays_until_its_retry() {
-        let (ended, call, mut own) = (Instant::now(), |digest| Call { client: 1, digest }, OwnCalls::default());
-        own.abandon(call(1), ended);
-        [1, 2].into_iter().for_each(|digest| own.finish(call(digest), ended));
-        let retried = ended + 2 * ANSWERED_AFTER;
-        assert_eq!(own.take_answered(retried), [call(2)]);
-        assert!(own.take_abandoned(call(1), retried) && !own.take_abandoned(call(1), retried));
-        assert_eq!(own.take_answered(retried + 2 * ANSWERED_AFTER), [call(1)]);
-    }
-
-    #[test]
-    fn entries_expire_and_are_bounded() {
-        let (began, call) = (Instant::now(), |digest| Call { client: 1, digest });
-        let mut log = CallLog::default();
-        log.add(call(1), 7, began);
-        assert!(log.contains(call(1), 8, began + RECORD_TTL));
-        assert!(!log.contains(call(1), 7, began), "the caller's own entry");
-        assert!(!log.contains(call(1), 8, began + RECORD_TTL + Duration::from_millis(1)));
-        assert!(!log.contains(call(2), 8, began) && !log.contains(Call { client: 2, digest: 1 }, 8, began));
-        (0..CALLS_MAX as u64).for_each(|digest| log.add(call(digest + 10), 7, began));
-        assert!(!log.contains(call(1), 8, began) && log.contains(call(10), 8, began));
-        assert_eq!(log.0.len(), CALLS_MAX);
-        log.add(call(2), 7, began + RECORD_TTL * 2);
-        assert_eq!(log.0.len(), 1);
-        log.remove(&[call(2), call(3)], 8);
-        assert!(log.contains(call(2), 9, began), "another process' call");
-        log.add(call(2), 7, began + RECORD_TTL * 2);
-        log.remove(&[call(2), call(3)], 7);
-        assert!(log.contains(call(2), 9, began), "the call was started again");
-        log.remove(&[call(2)], 7);
-        assert!(!log.contains(call(2), 9, began));
-    }
-}
+mod tests;

@@ -103,7 +103,6 @@ pub async fn serve(server: Arc<Server>, stream: TcpStream, peer: std::net::Socke
         busy_since: None,
         is_quick: false,
         is_lockstep: false,
-        eof: false,
         logged_version: false,
     };
     let result = match floating {
@@ -112,6 +111,7 @@ pub async fn serve(server: Arc<Server>, stream: TcpStream, peer: std::net::Socke
     };
     if let Err(error) = result {
         tracing::debug!(%peer, %error, "connection closed");
+        relay.load.set_closed();
         if error.kind() == io::ErrorKind::InvalidData {
             server.metrics.connections_refused.increment(1);
         }
@@ -158,7 +158,6 @@ struct Connection<'a> {
     is_quick: bool,
     /// The buffered calls arrived soon after the last replies, with idle time between: client and node are in lockstep.
     is_lockstep: bool,
-    eof: bool,
     logged_version: bool,
 }
 
@@ -208,7 +207,11 @@ impl Connection<'_> {
             let idle = self.running.is_empty() && !has_output;
             draining |= self.stream.is_exhausted();
             let migration = self.migration();
-            if idle && (draining || self.eof || migration == MigrationState::Gone && self.callback_queue.is_empty()) {
+            if idle
+                && (draining
+                    || self.relay.load.is_closed()
+                    || migration == MigrationState::Gone && self.callback_queue.is_empty())
+            {
                 return Ok(());
             }
             if self.busy_since.is_some_and(|began| began.elapsed() > YIELD_AFTER) {
@@ -216,7 +219,8 @@ impl Connection<'_> {
                 self.busy_since = None;
             }
             let is_within_limits = self.has_capacity() && !self.intake.is_waiting();
-            let may_read = !draining && !self.eof && migration == MigrationState::Here && is_within_limits;
+            let may_read =
+                !draining && !self.relay.load.is_closed() && migration == MigrationState::Here && is_within_limits;
             // A client that does not read its replies holds itself back.
             self.held_back = match &self.client {
                 Some((client, _)) if !is_within_limits && !has_output => {
@@ -252,7 +256,7 @@ impl Connection<'_> {
                 }
                 () = drain.cancelled(), if !draining => draining = true,
                 () = migration_changed(&mut self.client) => {}
-                Some(call) = self.callback_queue.recv(), if !draining && !self.eof => self.output.push(call),
+                Some(call) = self.callback_queue.recv(), if !draining && !self.relay.load.is_closed() => self.output.push(call),
                 _ = stall_checks.tick() => self.check_stall()?,
             }
         }
@@ -264,7 +268,7 @@ impl Connection<'_> {
         let began = Instant::now();
         while began.elapsed() < BUSY_POLL {
             self.receive()?;
-            if self.eof || !self.input.is_empty() {
+            if self.relay.load.is_closed() || !self.input.is_empty() {
                 return Ok(true);
             }
             self.is_lockstep = true;
@@ -340,7 +344,7 @@ impl Connection<'_> {
             self.on_handshake(&read);
         }
         match read {
-            Ok(0) => self.eof = true,
+            Ok(0) => self.relay.load.set_closed(),
             Ok(count) => {
                 self.server.metrics.received_bytes.increment(count as u64);
                 self.last_progress = Instant::now();

@@ -280,8 +280,7 @@ enum Next {
 /// Ends one attempt at a call that `began` earlier, and waits before a retry. `None` means close the connection.
 async fn after_attempt(cx: &mut Context<'_>, (is_mutation, status): (bool, Status), began: Instant) -> Option<Next> {
     cx.mutation = None;
-    let has_moved = || cx.admission.as_ref().is_some_and(|admission| admission.has_address_moved());
-    if is_mutation && status == Status::Delay && (cx.term != cx.server.mutations.lease.term() || has_moved()) {
+    if is_mutation && status == Status::Delay && (cx.term != cx.server.mutations.lease.term() || cx.has_client_left()) {
         return None;
     }
     let is_refused = cx.admission.as_ref().is_some_and(|admission| admission.is_refused);

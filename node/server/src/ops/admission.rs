@@ -12,7 +12,7 @@ use super::Context;
 use crate::{
     files::Export,
     server::fencing::WAIT_MAX,
-    state::mutations::{InFlight, Selection},
+    state::mutations::{InFlight, Mutation, Selection},
 };
 
 /// The current filehandle's export, if its source is on the network.
@@ -41,30 +41,37 @@ pub(crate) fn permit(cx: &Context<'_>) -> Permit {
 ///
 /// First waits until mutations by failed nodes, and an NFSv3 client's mutations on earlier connections, can no longer
 /// overtake it. Fails with DELAY if the node lease has lapsed or the wait times out.
-pub(crate) async fn begin_mutation<'a>(cx: &Context<'a>) -> Result<Option<InFlight<'a>>, Status> {
+pub(crate) async fn begin_mutation<'a>(cx: &mut Context<'a>) -> Result<Option<InFlight<'a>>, Status> {
     let (server, permit) = (cx.server, permit(cx));
     if !permit.is_valid() {
         return Err(Status::Delay);
     }
     let Some(export) = remote_export(cx) else { return Ok(None) };
-    let nfs3_client = cx.session.is_none().then(|| match &cx.caller.credential {
+    if cx.session.is_none() && cx.nfs3_call.is_none() {
+        cx.nfs3_call = Some(begin_nfs3_call(cx, &export).await?);
+    }
+    server.fences().failures_settled(&export.name).await?;
+    // The client's next node waits only for the calls that were registered before the client came.
+    if cx.nfs3_call.is_some() && cx.has_client_left() {
+        return Err(Status::Delay);
+    }
+    Ok(Some(server.mutations.begin(export, Mutation::Attempt(permit))))
+}
+
+/// Registers an NFSv3 call, after its client's calls on earlier connections have ended.
+async fn begin_nfs3_call<'a>(cx: &Context<'a>, export: &Arc<Export>) -> Result<InFlight<'a>, Status> {
+    let server = cx.server;
+    let client = match &cx.caller.credential {
         Credential::Sys(sys) => xxh3_64(&sys.machine_name),
         _ => 0,
-    });
-    if let (Some(client), Some(admission)) = (nfs3_client, &cx.admission) {
-        let settled = admission.earlier_mutations_settled(&export);
+    };
+    if let Some(admission) = &cx.admission {
         let settle = || async {
             let local = server.mutations.settled(&export.name, Selection::OfClient(client), server.mutations.horizon());
             timeout(WAIT_MAX, local).await.map_err(|_| Status::Delay)?;
             server.fences().client_settled(&export.name, client).await
         };
-        settled.get_or_try_init(settle).await?;
+        admission.earlier_mutations_settled(export).get_or_try_init(settle).await?;
     }
-    server.fences().failures_settled(&export.name).await?;
-    let in_flight = server.mutations.begin(export, nfs3_client, permit);
-    // The next holder of the address waits only for the mutations that were registered before the move.
-    if nfs3_client.is_some() && cx.admission.as_ref().is_some_and(|admission| admission.has_address_moved()) {
-        return Err(Status::Delay);
-    }
-    Ok(Some(in_flight))
+    Ok(server.mutations.begin(export.clone(), Mutation::Call(client)))
 }

@@ -93,8 +93,9 @@ pub struct Context<'a> {
     pub(crate) term: u64,
     /// `None` for a call that did not come from a connection.
     pub(crate) admission: Option<Admission<'a>>,
-    /// The registration of an NFSv3 procedure that mutates.
+    /// The registrations of an NFSv3 procedure that mutates: of its current attempt, and of the whole call.
     pub(crate) mutation: Option<InFlight<'a>>,
+    pub(super) nfs3_call: Option<InFlight<'a>>,
     /// Some trace may want the call.
     pub(crate) is_traced: bool,
     pub(super) observation: Option<Box<Observation>>,
@@ -129,6 +130,7 @@ impl<'a> Context<'a> {
             term: server.mutations.lease.term(),
             admission: None,
             mutation: None,
+            nfs3_call: None,
             is_traced: server.calls.is_traced(caller),
             observation: None,
             current,
@@ -152,6 +154,11 @@ impl<'a> Context<'a> {
     /// The result of an operation that cannot succeed yet: DELAY, or IO once the export's `fail_after` has passed.
     pub(crate) fn delay_status(&self) -> Status {
         self.file().ok().and_then(|node| node.export.outage_status()).unwrap_or(Status::Delay)
+    }
+
+    /// Whether the call's connection has closed or its address has moved. The client then retransmits, perhaps elsewhere.
+    pub(crate) fn has_client_left(&self) -> bool {
+        self.admission.as_ref().is_some_and(|admission| admission.is_closed() || admission.has_address_moved())
     }
 
     /// The current filehandle, if it is a directory.

@@ -19,12 +19,9 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::{Context, admission};
 use crate::{
-    cluster_state::replay_witness::{Record, ReplayWitness},
+    cluster_state::replay_witness::{Record, ReplayWitness, WITHOUT_SESSION},
     files::{ExportObject, key::StateKey},
 };
-
-/// The client ID for all NFSv3 clients. Their calls differ by machine name and transaction ID.
-const WITHOUT_SESSION: ClientId = ClientId(u64::MAX);
 
 /// What a successful attempt leaves at the source.
 #[derive(Clone, Copy, Debug)]

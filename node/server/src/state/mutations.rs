@@ -23,11 +23,19 @@ pub(crate) enum Selection {
     OfClient(u64),
 }
 
+/// What is in flight.
+#[derive(Debug)]
+pub(crate) enum Mutation {
+    /// One attempt, which may reach the source.
+    Attempt(Permit),
+    /// A call of this NFSv3 client, with all its attempts and the waits between them.
+    Call(u64),
+}
+
 #[derive(Debug)]
 struct Entry {
     export: Arc<Export>,
-    nfs3_client: Option<u64>,
-    permit: Permit,
+    mutation: Mutation,
     /// As [`Mutations::horizon`].
     began: u64,
 }
@@ -54,11 +62,11 @@ pub(crate) struct InFlight<'a> {
 }
 
 impl Mutations {
-    pub(crate) fn begin(&self, export: Arc<Export>, nfs3_client: Option<u64>, permit: Permit) -> InFlight<'_> {
+    pub(crate) fn begin(&self, export: Arc<Export>, mutation: Mutation) -> InFlight<'_> {
         let shard = self.shards.own();
         let (last, entries) = &mut *shard.in_flight.lock();
         *last += 1;
-        entries.insert(*last, Entry { export, nfs3_client, permit, began: self.horizon() });
+        entries.insert(*last, Entry { export, mutation, began: self.horizon() });
         InFlight { shard, number: *last }
     }
 
@@ -70,9 +78,9 @@ impl Mutations {
 
     /// Waits until the selected mutations of an export that had begun at `horizon` have ended.
     pub(crate) async fn settled(&self, export: &str, selection: Selection, horizon: u64) {
-        let is_selected = |entry: &Entry| match selection {
-            Selection::Expired => !entry.permit.is_valid(),
-            Selection::OfClient(client) => entry.nfs3_client == Some(client),
+        let is_selected = |entry: &Entry| match &entry.mutation {
+            Mutation::Attempt(permit) => selection == Selection::Expired && !permit.is_valid(),
+            Mutation::Call(client) => selection == Selection::OfClient(*client),
         };
         let is_awaited = |entry: &Entry| entry.began <= horizon && entry.export.name == export && is_selected(entry);
         let awaited = |shard: &Shard| shard.in_flight.lock().1.values().any(is_awaited);

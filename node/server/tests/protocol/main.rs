@@ -32,6 +32,7 @@ mod memory;
 mod names;
 mod nested;
 mod nfs3_locks;
+mod nfs3_order;
 mod opens;
 mod read_only;
 mod slots;
