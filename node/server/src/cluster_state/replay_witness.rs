@@ -38,8 +38,6 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
-use crate::server::fencing::{RETRY, WAIT_MAX};
-
 /// The client ID for all NFSv3 clients. Their calls differ by machine name and transaction ID.
 pub(crate) const WITHOUT_SESSION: ClientId = ClientId(u64::MAX);
 /// Maximum number of records in a log: a few minutes of calls, in eight megabytes.
@@ -48,6 +46,9 @@ const CALLS_MAX: usize = 1 << 16;
 const RECORD_TTL: Duration = Duration::from_secs(180);
 /// This long after a call ended, its client is assumed to have the reply.
 const ANSWERED_AFTER: Duration = Duration::from_secs(5);
+/// How long a query is repeated at a node that does not answer, and the pause between attempts.
+const QUERY_WAIT: Duration = Duration::from_secs(8);
+const QUERY_RETRY: Duration = Duration::from_millis(100);
 /// The interval and the batch size for removing records at the witness.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(1);
 const PRUNE_BATCH: usize = 1024;
@@ -298,14 +299,14 @@ impl ReplayWitness {
         replies.any(std::future::ready).await
     }
 
-    /// Repeats a query while a node that has a lease does not answer, for up to [`WAIT_MAX`].
+    /// Repeats a query while a node that has a lease does not answer, for up to [`QUERY_WAIT`].
     async fn ask(&self, node: NodeId, query: &Message) -> bool {
         let began = Instant::now();
         let is_active = |state: &State| state.nodes.node(node).is_some_and(|it| PeerSet::Active.includes(it.state));
         loop {
             match rpc::call(&*self.control, node, query).await {
-                Err(CallError::Unknown(_)) if began.elapsed() < WAIT_MAX && self.metadata.read(is_active) => {
-                    tokio::time::sleep(RETRY).await;
+                Err(CallError::Unknown(_)) if began.elapsed() < QUERY_WAIT && self.metadata.read(is_active) => {
+                    tokio::time::sleep(QUERY_RETRY).await;
                 }
                 reply => return reply == Ok(true),
             }

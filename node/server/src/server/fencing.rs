@@ -45,7 +45,7 @@ const FAILURE_RECENT: Duration = Duration::from_secs(10);
 const CONFIRMATION_WAIT: Duration = Duration::from_secs(4);
 /// The timeout of a request to another node, which replies after at most half of it.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
-pub(crate) const RETRY: Duration = Duration::from_millis(100);
+const RETRY: Duration = Duration::from_millis(100);
 /// How often the node table is checked when there are no mutations.
 const POLL: Duration = Duration::from_millis(250);
 /// Failed nodes that are fenced concurrently for one export.
