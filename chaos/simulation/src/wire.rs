@@ -155,7 +155,7 @@ impl JoinTransport for Wire {
         let (binding, request) = (auth.binding, request(&auth.binding));
         let reply = self.network.exchange(&self.port, Some(to), timeout, |port| {
             let join = port.join.get().ok_or("starting")?.clone();
-            Ok(async move { join.knock(&auth, request).await.map_err(|_| JOIN_REJECTED.to_owned()) })
+            Ok(async move { join.handle_join_request(&auth, request).await.map_err(|_| JOIN_REJECTED.to_owned()) })
         });
         Ok((binding, reply.await.map_err(|error| error.to_string())??))
     }

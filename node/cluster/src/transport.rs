@@ -120,7 +120,7 @@ impl PeerAuth {
 #[async_trait]
 pub trait JoinHandler: Send + Sync + 'static {
     /// Handles a request from a peer that TLS need not have authenticated.
-    async fn knock(&self, auth: &PeerAuth, message: Bytes) -> Result<Bytes, Refused>;
+    async fn handle_join_request(&self, auth: &PeerAuth, message: Bytes) -> Result<Bytes, Refused>;
 }
 
 /// An accepted TLS connection.
@@ -457,7 +457,7 @@ impl Service for ControlService {
             return self.refuse(Refused::Protocol, "the connection has no TLS session information");
         };
         let envelope = request.into_inner();
-        match self.join_handler.knock(&auth, envelope.payload).await {
+        match self.join_handler.handle_join_request(&auth, envelope.payload).await {
             Ok(payload) => Ok(Response::new(Envelope { topic: envelope.topic, payload, ..Envelope::default() })),
             Err(reason) => {
                 tracing::warn!(address = %auth.address, reason = reason.name(), "join request rejected");

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use forebay_cluster::{
-    join::{Answer, Census, Search, Sighting},
+    join::{Census, Search, Sighting},
     membership::HEARTBEAT,
 };
 use tokio::sync::watch;
@@ -104,7 +104,7 @@ impl Recovery {
             looked_at = Some(Instant::now());
             let found = survey.as_ref().ok().and_then(Option::as_ref);
             surveys.send_replace(found.cloned());
-            if search.is_none() && !self.is_new() {
+            if search.is_none() && !self.joining.census.get().is_some_and(Census::is_new) {
                 continue;
             }
             if let Some(search) = search
@@ -128,11 +128,6 @@ impl Recovery {
                 _ => {}
             }
         }
-    }
-
-    /// Not for a member whose replica is still opening, nor for a node that has just joined.
-    fn is_new(&self) -> bool {
-        self.joining.census.get().is_some_and(|census| matches!(census.me(), Answer::New(_)))
     }
 
     async fn look_with_quorum(&self, search: &Search, rival: Option<Sighting>) {

@@ -56,9 +56,14 @@ impl Census {
         Some(self.service.describe()).into()
     }
 
+    /// Not for a member whose replica is still opening, nor for a node that has just joined.
+    pub fn is_new(&self) -> bool {
+        matches!(self.me(), Answer::New(_))
+    }
+
     /// Whether this node is a new one whose latest round has found no member.
     pub fn is_alone(&self) -> bool {
-        matches!(self.me(), Answer::New(_)) && self.service.is_alone.load(Ordering::SeqCst)
+        self.is_new() && self.service.is_alone.load(Ordering::SeqCst)
     }
 
     /// While this is set, the others get [`Answer::Unknown`] from this node.

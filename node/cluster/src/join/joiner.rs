@@ -343,7 +343,7 @@ mod tests {
             let proof = PeerAuth::anonymous(Binding::default(), address);
             Ok((
                 proof.binding,
-                self.0[usize::from(address.port())].knock(&proof, request(&proof.binding)).await.unwrap(),
+                self.0[usize::from(address.port())].handle_join_request(&proof, request(&proof.binding)).await.unwrap(),
             ))
         }
     }

@@ -223,7 +223,7 @@ async fn admit(
 
 #[async_trait]
 impl JoinHandler for JoinService {
-    async fn knock(&self, proof: &PeerAuth, message: Bytes) -> Result<Bytes, Refused> {
+    async fn handle_join_request(&self, proof: &PeerAuth, message: Bytes) -> Result<Bytes, Refused> {
         let envelope: JoinEnvelope = decode(&message, MESSAGE_MAX).ok_or(Refused::Protocol)?;
         let is_valid = |token: &TokenKey| token.verify("stranger", &proof.binding, &envelope.mac);
         let of_backups = || self.inquiry_token().filter(|it| envelope.request == JoinRequest::Inquire && is_valid(it));

@@ -49,7 +49,7 @@ impl Handler for Node {
 
 #[async_trait]
 impl JoinHandler for Node {
-    async fn knock(&self, _: &PeerAuth, _: Bytes) -> Result<Bytes, Refused> {
+    async fn handle_join_request(&self, _: &PeerAuth, _: Bytes) -> Result<Bytes, Refused> {
         Err(Refused::Protocol)
     }
 }
