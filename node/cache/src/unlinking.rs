@@ -23,7 +23,7 @@ use forebay_vfs::{
 };
 use parking_lot::Mutex;
 
-use crate::{CachedFile, CachedSource, NO_ENTRY, listed_names::folded, policy::OPEN_VALIDITY, speculative};
+use crate::{CachedFile, CachedSource, NO_ENTRY, directory::is_recent, listed_names::folded, speculative};
 
 /// A run lists its directory after this many lookups of missing names.
 const MISSES_MIN: usize = 4;
@@ -151,6 +151,12 @@ impl CachedSource {
         };
         if verifies && object.is_none() {
             self.on_missing_name(user, dir);
+            // The owner has not seen that reply, and the write intent would look the name up again.
+            if self.directories.bypasses_owner(dir)
+                && let Some(expected) = self.expectation(dir, name)
+            {
+                return Ok(expected);
+            }
         }
         let evidence = match object {
             Some(_) if verifies && is_recent(dir) => Evidence::Verified { change: dir.state().attributes.change },
@@ -223,11 +229,6 @@ impl CachedSource {
         }
         self.runs.store(dir.key(), run);
     }
-}
-
-/// Whether the directory was validated so recently that a dentry is as good as a lookup at the source.
-fn is_recent(dir: &CachedFile) -> bool {
-    dir.state().asked.is_some_and(|validated| validated.elapsed() < OPEN_VALIDITY)
 }
 
 fn evidence_of_dentry(dir: &CachedFile) -> Evidence {

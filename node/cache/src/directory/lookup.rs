@@ -16,7 +16,7 @@ use crate::{
     context::Miss,
     file::{CachedFile, CoarseTime, Found, Freshness, RequestStamp, digest},
     freshness::{self, Operation},
-    policy::{Consistency, LookupCache},
+    policy::{Consistency, LookupCache, OPEN_VALIDITY},
 };
 
 const NO_ACCESS: SourceError = SourceError::Errno(libc::EACCES);
@@ -236,6 +236,15 @@ impl DirectoryCache {
         self.context.ownership.is_owner(dir.cluster_key())
     }
 
+    /// Whether names are looked up at the source, because the owner's reply would end the dentries that this node and
+    /// its clients have just kept across a mutation. If the source cannot verify names, the next mutation needs the owner's.
+    pub(crate) fn bypasses_owner(&self, dir: &CachedFile) -> bool {
+        !self.shares_names(dir)
+            && is_recent(dir)
+            && !dir.state().carried_for().is_zero()
+            && self.context.remote.verifies_names(&dir.id())
+    }
+
     pub(crate) async fn fetch_name(
         &self,
         user: &Credentials,
@@ -245,7 +254,11 @@ impl DirectoryCache {
         self.context.counters.name_misses.increment(1);
         let stamp = self.attributes.stamp_request();
         let target = LookupTarget::Name(dir.id(), Bytes::copy_from_slice(name));
-        match self.attributes.lookup(user, &target, self.name_options(0)).await {
+        let reply = match self.bypasses_owner(dir) {
+            true => Box::pin(self.attributes.lookup_at_source(user, target, self.name_options(0))).await,
+            false => self.attributes.lookup(user, &target, self.name_options(0)).await,
+        };
+        match reply {
             Ok(reply) => {
                 (self.cache_lookup(user, dir, name, &reply, stamp).await.map(|(file, _)| file), reply.directory)
             }
@@ -400,6 +413,11 @@ impl DirectoryCache {
         }
         file
     }
+}
+
+/// Whether the directory was validated so recently that a dentry is as good as a lookup at the source.
+pub(crate) fn is_recent(dir: &CachedFile) -> bool {
+    dir.state().asked.is_some_and(|validated| validated.elapsed() < OPEN_VALIDITY)
 }
 
 fn named_at(dir: &CachedFile) -> Option<Instant> {

@@ -10,7 +10,7 @@ use std::{
 
 use forebay_vfs::{Credentials, SourceError};
 
-use super::{Event, Prefetcher};
+use super::{Event, Prefetcher, is_being_changed};
 use crate::{
     NO_ENTRY, WaitCause,
     directory::CachedName,
@@ -219,14 +219,9 @@ impl Prefetcher {
     /// The main reason why an operation that lacks these needs must wait.
     fn cause(&self, file: &CachedFile, missing: Needs) -> Option<WaitCause> {
         let is_data = missing.has(Needs::DATA) && (missing == Needs::DATA || file.is_small());
-        // No timeout or policy removes the revalidation of what clients are changing.
-        let is_being_changed = || {
-            let state = file.state();
-            state.changing > 0 || state.epoch > 0 && !crate::policy::is_stable(&state.attributes, crate::wall_clock())
-        };
         Some(match () {
             () if is_data => WaitCause::Data,
-            () if missing.has(Needs::FRESH | Needs::ATTRIBUTES | Needs::CHECK) && is_being_changed() => {
+            () if missing.has(Needs::FRESH | Needs::ATTRIBUTES | Needs::CHECK) && is_being_changed(file) => {
                 WaitCause::Mutation
             }
             () if missing.has(Needs::CHECK) => WaitCause::Open,

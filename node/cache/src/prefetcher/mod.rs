@@ -106,6 +106,12 @@ fn new_history(options: &CachedOptions) -> History {
     History::new(options.objects_max() / 2)
 }
 
+/// No timeout, policy or prefetch removes the revalidation of what clients are changing.
+fn is_being_changed(file: &CachedFile) -> bool {
+    let state = file.state();
+    state.changing > 0 || state.epoch > 0 && !crate::policy::is_stable(&state.attributes, crate::wall_clock())
+}
+
 impl State {
     fn activity(&mut self, dir: Key, now: Instant, update: impl FnOnce(&mut Activity)) {
         if !self.activity.contains_key(&dir) {
@@ -189,7 +195,8 @@ impl Prefetcher {
     /// directory has usually satisfied if the policy has checks.
     fn demanded(&self, file: &CachedFile, needs: Needs) -> Needs {
         let is_directory = file.kind() == FileKind::Directory && needs.has(Needs::ATTRIBUTES);
-        let is_fresh = is_directory && (needs.has(Needs::LISTING) || !self.context.policy().checks_opens);
+        let is_fresh = is_directory
+            && (needs.has(Needs::LISTING) || !self.context.policy().checks_opens && !is_being_changed(file));
         self.effective(file, if is_fresh { needs | Needs::FRESH } else { needs }) - Needs::CHECK
     }
 

@@ -10,6 +10,7 @@ use forebay_cache::{CachedOptions, CachedVolume};
 use forebay_fixtures::{apply, superuser};
 use forebay_vfs::{
     SourceError,
+    remote::DirectoryChange,
     volume::{Basis, NameIn, Object, Volume, caching::CachingVolume},
 };
 use tokio::time::sleep;
@@ -43,15 +44,18 @@ async fn look_up(member: &Member, name: &str) {
 }
 
 /// Renames `old` in the root, or removes it if there is no new name.
-async fn change(member: &Member, old: &str, new: Option<&str>, basis: Basis) -> Result<(), SourceError> {
+async fn change(member: &Member, old: &str, new: Option<&str>, basis: Basis) -> Result<DirectoryChange, SourceError> {
     let (volume, user) = (CachedVolume(member.cached.clone()), superuser());
     let directory: &Arc<dyn Object> = &(member.root.clone() as _);
     let (old, new) = (Bytes::from(old.to_owned()), new.map(|new| Bytes::from(new.to_owned())));
     let moved = volume.resolve_to_change(&user, directory, &old, basis).await?;
     let from = NameIn { directory, name: &old, resolved: Some(&moved) };
-    let Some(new) = new else { return volume.remove(&user, from, &|_| false).await.map(drop) };
+    let Some(new) = new else { return volume.remove(&user, from, &|_| false).await.map(|it| it.0) };
     let replaced = volume.resolve_to_change(&user, directory, &new, basis).await?;
-    volume.rename(&user, from, NameIn { directory, name: &new, resolved: Some(&replaced) }, &|_| false).await.map(drop)
+    volume
+        .rename(&user, from, NameIn { directory, name: &new, resolved: Some(&replaced) }, &|_| false)
+        .await
+        .map(|it| it.from)
 }
 
 #[apply(in_virtual_time)]
@@ -69,13 +73,40 @@ async fn removals_cost_one_call_each_however_long_they_take() {
 #[apply(in_virtual_time)]
 async fn renames_to_new_names_share_one_listing() {
     on_each_node(async |cluster, member| {
+        let mut last = None;
         for number in 0..FILES {
-            change(member, &number.to_string(), Some(&format!("{number}.exr")), Basis::Expectation).await.unwrap();
+            let new = format!("{number}.exr");
+            let told = change(member, &number.to_string(), Some(&new), Basis::Expectation).await.unwrap();
+            assert!(
+                told.atomic && last.is_none_or(|after| after == told.before),
+                "the client drops its names at {number}"
+            );
+            last = Some(told.after);
             sleep(Duration::from_millis(50)).await;
         }
         let calls = cluster.upstream.take_calls();
         assert!(calls["rename"] == FILES && calls.values().sum::<u64>() <= FILES + 10, "{calls:?}");
         assert!(cluster.files.names("").iter().all(|name| name.ends_with(".exr")));
+    })
+    .await;
+}
+
+#[apply(in_virtual_time)]
+async fn lookups_between_removals_cost_one_call_each_and_keep_the_clients_names() {
+    on_each_node(async |cluster, member| {
+        (0..10).for_each(|number| cluster.files.put(&format!("other{number}"), "data"));
+        sleep(Duration::from_secs(3)).await;
+        let mut last = change(member, "0", None, Basis::Lookup).await.unwrap().after;
+        cluster.upstream.take_calls();
+        for number in 0..10 {
+            let (user, name) = (superuser(), format!("other{number}"));
+            member.cached.lookup(&user, &member.root, name.as_bytes()).await.unwrap();
+            let told = change(member, &name, None, Basis::Expectation).await.unwrap();
+            assert!(told.atomic && told.before == last, "the client drops its names at {number}");
+            last = told.after;
+            sleep(Duration::from_millis(50)).await;
+        }
+        assert_eq!(cluster.upstream.take_calls(), [("lookup", 10), ("remove", 10)].into());
     })
     .await;
 }
