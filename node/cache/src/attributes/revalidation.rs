@@ -120,6 +120,24 @@ impl AttributeCache {
         Box::pin(self.request(user, file, (operation, need), began)).await
     }
 
+    /// As [`AttributeCache::revalidate`], for a call that uses only the attributes. Those that have left the source since
+    /// it began need no grant.
+    pub(crate) async fn revalidate_attributes(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+        operation: Operation,
+        began: Instant,
+    ) -> Result<Validated, SourceError> {
+        {
+            let state = file.state();
+            if state.is_valid_for_call(began) {
+                return Ok(cached(&state, began));
+            }
+        }
+        self.revalidate(user, file, operation, began).await
+    }
+
     /// As [`AttributeCache::revalidate`], after the verdict that it needs a request.
     pub(crate) async fn request(
         self: &Arc<Self>,

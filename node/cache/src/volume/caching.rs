@@ -173,7 +173,7 @@ impl CachingVolume for CachedVolume {
                 && state.changing == 0
                 && (by == Stateless::Cache || self.0.attributes.may_modify(user, &file, &state, began))
         };
-        let revalidation = pin!(self.0.attributes.revalidate(user, &file, operation, began));
+        let revalidation = pin!(self.0.attributes.revalidate_attributes(user, &file, operation, began));
         let revalidation = self.0.prefetcher.demand(user, &file, Needs::ATTRIBUTES | Needs::FRESH, revalidation);
         Ok(match self.on_open(user, &file, revalidation).await? {
             validated if !validated.is_stale => StatelessOpen::Validated((&validated.attributes).into()),

@@ -2,16 +2,19 @@
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
-use forebay_cache::{CachedOptions, CachedVolume};
+use forebay_cache::{CachedOptions, CachedVolume, Consistency, Policy};
 use forebay_fixtures::{apply, superuser};
 use forebay_vfs::{
     SourceError,
     remote::DirectoryChange,
-    volume::{Basis, NameIn, Object, Volume, caching::CachingVolume},
+    volume::{
+        Basis, NameIn, Object, Volume,
+        caching::{CachingVolume, Stateless, StatelessCall},
+    },
 };
 use tokio::time::sleep;
 
@@ -21,10 +24,15 @@ const FILES: u64 = 100;
 
 /// Runs a test at each node of each cluster, at a source with atomic change info and at one without.
 async fn on_each_node(test: impl AsyncFn(&Cluster, &Member)) {
+    on_each_node_under(Consistency::CloseToOpen, test).await;
+}
+
+async fn on_each_node_under(consistency: Consistency, test: impl AsyncFn(&Cluster, &Member)) {
+    let options = CachedOptions { policy: Policy::preset(consistency), ..CachedOptions::default() };
     for (nodes, at, is_atomic) in
         [(1, 1), (3, 1), (3, 2), (3, 3)].into_iter().flat_map(|(n, at)| [(n, at, true), (n, at, false)])
     {
-        let cluster = Cluster::start(nodes, CachedOptions::default()).await;
+        let cluster = Cluster::start(nodes, options).await;
         cluster.upstream.is_not_atomic.store(!is_atomic, Relaxed);
         (0..FILES).for_each(|number| cluster.files.put(&number.to_string(), "data"));
         sleep(Duration::from_secs(3)).await;
@@ -93,14 +101,16 @@ async fn renames_to_new_names_share_one_listing() {
 
 #[apply(in_virtual_time)]
 async fn lookups_between_removals_cost_one_call_each_and_keep_the_clients_names() {
-    on_each_node(async |cluster, member| {
+    on_each_node_under(Consistency::OneSecond, async |cluster, member| {
         (0..10).for_each(|number| cluster.files.put(&format!("other{number}"), "data"));
         sleep(Duration::from_secs(3)).await;
         let mut last = change(member, "0", None, Basis::Lookup).await.unwrap().after;
         cluster.upstream.take_calls();
         for number in 0..10 {
-            let (user, name) = (superuser(), format!("other{number}"));
-            member.cached.lookup(&user, &member.root, name.as_bytes()).await.unwrap();
+            let (user, name, began) = (superuser(), format!("other{number}"), Instant::now());
+            let file: Arc<dyn Object> = member.cached.lookup(&user, &member.root, name.as_bytes()).await.unwrap();
+            let volume = CachedVolume(member.cached.clone());
+            volume.open_statelessly(&user, &file, Stateless::Nfs3, StatelessCall::Other, began).await.unwrap();
             let told = change(member, &name, None, Basis::Expectation).await.unwrap();
             assert!(told.atomic && told.before == last, "the client drops its names at {number}");
             last = told.after;
