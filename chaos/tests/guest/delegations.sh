@@ -18,6 +18,8 @@ same "each file's own attributes" 1000 "$(stat -c %s $files | wc -l)"
 echo "MARK read"
 await lost
 same "read pass after lease expiry" "$DIGEST" "$(read_all)"
+# The client trusts its delegations until a reply tells it that they are gone, and its reconnection may be delayed.
+check "reconnection" stat -f /mnt/data
 sleep 5
 echo "MARK back"
 await change
