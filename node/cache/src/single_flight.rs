@@ -15,13 +15,17 @@ use futures_util::{
     future::{BoxFuture, Shared},
 };
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 /// The result of a request in flight. Every clone receives it.
 pub(crate) type Flight<V> = Shared<BoxFuture<'static, Result<V, SourceError>>>;
 
 type Joined<K, V> = (Vec<(K, Flight<V>)>, Vec<(K, Leader<K, V>)>);
-type Flights<K, V> = Mutex<BTreeMap<K, Flight<V>>>;
+
+struct Flights<K, V> {
+    by_key: Mutex<BTreeMap<K, Flight<V>>>,
+    key_freed: Notify,
+}
 
 /// The flight of a task or channel, which returns `Unavailable` if that ends without a result.
 fn flight_of<V: Clone, E>(
@@ -43,19 +47,19 @@ pub(crate) struct SingleFlight<K, V>(Arc<Flights<K, V>>);
 
 impl<K, V> Default for SingleFlight<K, V> {
     fn default() -> Self {
-        Self(Arc::default())
+        Self(Arc::new(Flights { by_key: Mutex::default(), key_freed: Notify::new() }))
     }
 }
 
 impl<K: Clone + Ord, V: Clone + Send + 'static> SingleFlight<K, V> {
     /// The flight for a key, if there is one.
     pub(crate) fn get(&self, key: &K) -> Option<Flight<V>> {
-        self.0.lock().get(key).cloned()
+        self.0.by_key.lock().get(key).cloned()
     }
 
     /// Joins the flight for a key, or begins one. Only the caller that begins it gets the leader.
     pub(crate) fn join(&self, key: K) -> (Flight<V>, Option<Leader<K, V>>) {
-        let mut flights = self.0.lock();
+        let mut flights = self.0.by_key.lock();
         if let Some(flight) = flights.get(&key) {
             return (flight.clone(), None);
         }
@@ -65,7 +69,18 @@ impl<K: Clone + Ord, V: Clone + Send + 'static> SingleFlight<K, V> {
 
     /// The flights for a range of keys.
     pub(crate) fn within(&self, keys: RangeInclusive<K>) -> Vec<(K, Flight<V>)> {
-        self.0.lock().range(keys).map(|(key, flight)| (key.clone(), flight.clone())).collect()
+        self.0.by_key.lock().range(keys).map(|(key, flight)| (key.clone(), flight.clone())).collect()
+    }
+
+    /// Waits until no key of a range has a leader. That may be later than their results.
+    pub(crate) async fn until_free(&self, keys: RangeInclusive<K>) {
+        loop {
+            let freed = self.0.key_freed.notified();
+            if self.0.by_key.lock().range(keys.clone()).next().is_none() {
+                return;
+            }
+            freed.await;
+        }
     }
 
     /// Returns the flights for those keys of a range that `is_wanted` accepts, after it has begun those that `missing`
@@ -76,7 +91,7 @@ impl<K: Clone + Ord, V: Clone + Send + 'static> SingleFlight<K, V> {
         is_wanted: impl Fn(&K) -> bool,
         missing: impl FnOnce(&[(K, Flight<V>)]) -> Vec<K>,
     ) -> Joined<K, V> {
-        let mut flights = self.0.lock();
+        let mut flights = self.0.by_key.lock();
         let present = flights.range(keys).filter(|(key, _)| is_wanted(key));
         let (mut joined, mut leaders): (Vec<_>, _) =
             (present.map(|it| (it.0.clone(), it.1.clone())).collect(), Vec::new());
@@ -119,9 +134,10 @@ impl<K: Ord, V> Leader<K, V> {
 
     fn free_key(&mut self) {
         if let Some(key) = self.key.take() {
-            let flight = self.flights.lock().remove(&key);
+            let flight = self.flights.by_key.lock().remove(&key);
             // The flight may hold the last reference to a large result, so it is dropped outside the lock.
             drop(flight);
+            self.flights.key_freed.notify_waiters();
         }
     }
 }
@@ -147,7 +163,7 @@ mod tests {
         assert!(second_leader.is_none());
         assert_eq!((first.await, late.await), (Ok(7), Ok(7)));
         drop(leader);
-        assert!(flights.0.lock().is_empty());
+        assert!(flights.0.by_key.lock().is_empty());
     }
 
     #[tokio::test]

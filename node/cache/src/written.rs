@@ -99,7 +99,7 @@ impl CachedSource {
             while self.context.remote.load().is_congested {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            self.data.warm_chunk(user, file, (index, Intent::Written), ()).await
+            self.data.warm_chunk(user, file, index, Intent::Written).await
         };
         indices.map(fetch).buffer_unordered(CHUNKS_IN_FLIGHT).try_for_each(|_| std::future::ready(Ok(()))).await
     }

@@ -33,7 +33,7 @@ use crate::{
 };
 
 /// Fills have no mutation epoch, since peers have other ones.
-const ANY_EPOCH: u64 = 0;
+pub(super) const ANY_EPOCH: u64 = 0;
 
 /// A fetched chunk or part that is to be cached.
 pub(super) struct ToCache {

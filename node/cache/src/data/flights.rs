@@ -2,7 +2,10 @@
 //!
 //! Invariant: a fetch begins only for blocks that are neither cached nor in flight, unless its caller reuses nothing.
 
-use std::{ops::Range, sync::Arc};
+use std::{
+    ops::{Range, RangeInclusive},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use forebay_percore::Sharded;
@@ -57,8 +60,13 @@ impl Flights {
 
     /// The fetches in flight for a chunk.
     pub(super) fn of(&self, scope: Scope) -> impl Iterator<Item = (Blocks, Flight<Fetched>)> + use<> {
-        let flights = self.shard(scope).within((scope, Blocks::NONE)..=(scope, Blocks::ALL));
+        let flights = self.shard(scope).within(keys_of(scope));
         flights.into_iter().map(|((_, run), flight)| (run, flight))
+    }
+
+    /// Waits until the cache has taken what the fetches for a chunk bring. Readers get the data earlier.
+    pub(super) async fn until_cached(&self, scope: Scope) {
+        self.shard(scope).until_free(keys_of(scope)).await;
     }
 
     pub(super) fn blocks_of(&self, scope: Scope) -> Blocks {
@@ -78,13 +86,12 @@ impl Flights {
             Reuse::Nothing => run.contains(wanted),
         };
         // A fetch is listed until its data is cached.
-        let (fetches, leaders) =
-            self.shard(scope).join_within((scope, Blocks::NONE)..=(scope, Blocks::ALL), is_useful, |joined| {
-                let missing = joined.iter().fold(wanted, |missing, ((_, run), _)| missing - *run);
-                let is_sought = reuse == Reuse::Blocks && !missing.is_empty();
-                let held = if is_sought { parts::held(cache, &scope.0) } else { Blocks::NONE };
-                (missing - held).runs().map(|run| (scope, run)).collect()
-            });
+        let (fetches, leaders) = self.shard(scope).join_within(keys_of(scope), is_useful, |joined| {
+            let missing = joined.iter().fold(wanted, |missing, ((_, run), _)| missing - *run);
+            let is_sought = reuse == Reuse::Blocks && !missing.is_empty();
+            let held = if is_sought { parts::held(cache, &scope.0) } else { Blocks::NONE };
+            (missing - held).runs().map(|run| (scope, run)).collect()
+        });
         let leaders: Vec<_> = leaders.into_iter().map(|((_, run), leader)| (run, leader)).collect();
         let fetches = fetches.into_iter().map(|((_, run), flight)| (run, flight)).collect();
         (Plan { chunk: scope.0, fetches, begun: leaders.iter().fold(Blocks::NONE, |all, it| all | it.0) }, leaders)
@@ -137,6 +144,10 @@ impl Plan {
         let origin = origin.unwrap_or(Origin::Ram);
         Ok(Some(Fetched { bytes: parts::concatenate(pieces), matches, origin }))
     }
+}
+
+fn keys_of(scope: Scope) -> RangeInclusive<(Scope, Blocks)> {
+    (scope, Blocks::NONE)..=(scope, Blocks::ALL)
 }
 
 /// All of a range, from a cached chunk or from its parts.

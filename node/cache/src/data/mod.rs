@@ -510,27 +510,32 @@ impl DataCache {
         plan
     }
 
-    /// Ensures that a chunk is cached. `guard` is released once the cache has accepted it. Also returns `Unavailable`
-    /// while the file is being mutated.
+    /// Returns once the cache has accepted a chunk, so that a pin or a flush covers it. Also returns `Unavailable` while
+    /// the file is being mutated.
     pub(crate) async fn warm_chunk(
         self: &Arc<Self>,
         user: &Credentials,
         file: &Arc<CachedFile>,
-        (index, intent): (u64, Intent),
-        guard: impl Send + 'static,
+        index: u64,
+        intent: Intent,
     ) -> Result<WarmChunk, SourceError> {
         let fill = if intent == Intent::Written { Fill::Read } else { Fill::Warm };
         let target = ChunkTarget { intent, fill, ..self.target(file, index).ok_or(SourceError::Unavailable)? };
-        if self.cache.contains(&target.key).is_some() {
-            if intent == Intent::Pin && file.state().version.is_stable() {
-                self.cache.persist(target.key, self.placement(true)).await;
-            }
-            return Ok(WarmChunk::Present(target.length));
+        let chunk = if self.cache.contains(&target.key).is_some() {
+            WarmChunk::Present(target.length)
+        } else {
+            let ctx = if intent == Intent::Written { crate::speculative(user) } else { for_client(user) };
+            let plan = self.fetch(&ctx, file, (target, target.all()), Reuse::Nothing, ());
+            let fetched = plan.assemble(&self.cache, &(0..target.length)).await?;
+            WarmChunk::Fetched(fetched.map_or(0, |fetched| fetched.bytes.len() as u64))
+        };
+        self.fetching.until_cached(target.scope()).await;
+        self.fills.until_cached((target.key, fill::ANY_EPOCH)).await;
+        // A client's fetch may have left it only in RAM.
+        if intent == Intent::Pin && file.state().version.is_stable() {
+            self.cache.persist(target.key, self.placement(true)).await;
         }
-        let ctx = if intent == Intent::Written { crate::speculative(user) } else { for_client(user) };
-        let plan = self.fetch(&ctx, file, (target, target.all()), Reuse::Nothing, guard);
-        let fetched = plan.assemble(&self.cache, &(0..target.length)).await?;
-        Ok(WarmChunk::Fetched(fetched.map_or(0, |fetched| fetched.bytes.len() as u64)))
+        Ok(chunk)
     }
 
     /// The key for data that arrived with `attributes`, and whether it belongs on NVMe; `None` unless it is all of the

@@ -83,8 +83,6 @@ struct Warmer<'a> {
     window: Mutex<Window>,
     /// The jobs other than chunks, whose number does not grow with the window.
     jobs: Semaphore,
-    /// Chunks that are in flight or waiting to be cached.
-    chunks: Arc<Semaphore>,
     timed_out: AtomicBool,
 }
 
@@ -135,7 +133,6 @@ impl<'a> Warmer<'a> {
             retry: Arc::new(RetryTimer::new(SOURCE_TIMEOUT)),
             window: Mutex::new(Window::new(min, max)),
             jobs: Semaphore::new(min),
-            chunks: Arc::new(Semaphore::new(max)),
             timed_out: AtomicBool::new(false),
         }
     }
@@ -438,11 +435,9 @@ impl<'a> Warmer<'a> {
 
     async fn fetch_chunk(&self, large: Arc<LargeFile>, index: u64) -> Option<Job> {
         while !large.failed.load(Ordering::Relaxed) {
-            // The semaphore is never closed.
-            let permit = self.chunks.clone().acquire_owned().await.ok()?;
             let (source, user, began) = (self.source, self.user, Instant::now());
             let intent = if self.pin { Intent::Pin } else { Intent::Warm };
-            match source.data.warm_chunk(user, &large.file, (index, intent), permit).await {
+            match source.data.warm_chunk(user, &large.file, index, intent).await {
                 Ok(chunk) => {
                     self.retry.reset();
                     if chunk == WarmChunk::Fetched(CHUNK) {

@@ -22,7 +22,7 @@ impl Window {
         self.size
     }
 
-    /// Records the time in which the source has delivered a whole chunk.
+    /// Records the time in which a whole chunk was fetched and cached.
     pub(super) fn on_chunk(&mut self, latency: Duration, round_trip: Duration) {
         // A chunk that was quicker than a round trip has come from another node.
         if latency >= round_trip {

@@ -10,7 +10,9 @@ mod standalone;
 
 use std::sync::Arc;
 
-use forebay_cache::{CachedFile, CachedSource, CachedVolume};
+use bytes::Bytes;
+use forebay_cache::{CachedFile, CachedSource, CachedVolume, manage::Target};
+use forebay_fixtures::superuser;
 use forebay_vfs::{
     Credentials, SourceError,
     volume::{NameIn, Object, Volume as _},
@@ -27,4 +29,10 @@ async fn rename(
     let [from, to] = [from, to].map(|(dir, name)| (dir.clone() as Arc<dyn Object>, name.to_vec().into()));
     let (from, to) = (NameIn::new(&from.0, &from.1), NameIn::new(&to.0, &to.1));
     CachedVolume(cached.clone()).rename(user, from, to, &|_| false).await.map(drop)
+}
+
+/// The target of an operator's command for everything at or below `top`.
+fn whole_tree(source: &Arc<CachedSource>, top: &Arc<CachedFile>) -> Target {
+    let (source, top) = (source.clone(), top.clone());
+    Target { source, user: superuser(), top, above: None, name: Bytes::new(), label: "/".into(), pattern: None }
 }

@@ -1,14 +1,16 @@
 //! The targets of symbolic links are warmed once, and serve all nodes.
 
-use bytes::Bytes;
 use forebay_cache::{
     Consistency,
-    manage::{Target, progress::Progress, selection::Selection, warm::WarmOptions},
+    manage::{progress::Progress, selection::Selection, warm::WarmOptions},
 };
 use forebay_fixtures::{apply, model::Content, superuser};
 use tokio::time::{Duration, sleep};
 
-use crate::shared::cluster::{Cluster, options};
+use crate::{
+    shared::cluster::{Cluster, options},
+    whole_tree,
+};
 
 const LINKS: u64 = 30;
 
@@ -19,16 +21,7 @@ async fn warmed_links_are_read_once_for_the_whole_cluster() {
         .for_each(|number| cluster.files.create(&number.to_string(), Content::Symlink(format!("to {number}").into())));
     sleep(Duration::from_secs(3)).await;
     for member in cluster.members.values() {
-        let (source, top) = (member.cached.clone(), member.root.clone());
-        let target = Target {
-            source,
-            user: superuser(),
-            top,
-            above: None,
-            name: Bytes::new(),
-            label: "/".into(),
-            pattern: None,
-        };
+        let target = whole_tree(&member.cached, &member.root);
         let own = target.select(Selection { own_stripes_only: true, ..Selection::default() });
         own.warm(&WarmOptions { parallel: None, pin: false }, &Progress::default()).await;
     }

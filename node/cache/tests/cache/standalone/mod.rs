@@ -17,6 +17,7 @@ mod reconfiguration;
 mod round_trips;
 mod scattered;
 mod unresponsive;
+mod warming;
 
 use std::{sync::Arc, time::Duration};
 
