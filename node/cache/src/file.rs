@@ -403,6 +403,11 @@ impl FileState {
         !self.gone && self.asked.or(post_op).is_some_and(|validated_at| validated_at >= began)
     }
 
+    /// Whether the one-second rule would serve the attributes, and a directory's dentries.
+    pub(crate) fn is_recent(&self) -> bool {
+        self.asked.is_some_and(|validated_at| validated_at.elapsed() < OPEN_VALIDITY)
+    }
+
     /// The change attribute that a mutation which begins now finds, if it is executed first and no other machine has
     /// changed the object.
     pub(crate) fn expected_change(&self) -> Option<u64> {

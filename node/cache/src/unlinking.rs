@@ -23,7 +23,7 @@ use forebay_vfs::{
 };
 use parking_lot::Mutex;
 
-use crate::{CachedFile, CachedSource, NO_ENTRY, directory::is_recent, listed_names::folded, speculative};
+use crate::{CachedFile, CachedSource, NO_ENTRY, listed_names::folded, speculative};
 
 /// A run lists its directory after this many lookups of missing names.
 const MISSES_MIN: usize = 4;
@@ -159,7 +159,9 @@ impl CachedSource {
             }
         }
         let evidence = match object {
-            Some(_) if verifies && is_recent(dir) => Evidence::Verified { change: dir.state().attributes.change },
+            Some(_) if verifies && dir.state().is_recent() => {
+                Evidence::Verified { change: dir.state().attributes.change }
+            }
             _ => evidence_of_dentry(dir),
         };
         Ok(Named { dir, name, object, evidence })
@@ -192,7 +194,7 @@ impl CachedSource {
             None if is_missing() => None,
             None => return None,
         };
-        is_recent(dir).then_some(Named { dir, name, object, evidence: Evidence::Verified { change } })
+        dir.state().is_recent().then_some(Named { dir, name, object, evidence: Evidence::Verified { change } })
     }
 
     /// A listing serves for a limited time, because a change may hide behind each mutation.
@@ -232,5 +234,5 @@ impl CachedSource {
 }
 
 fn evidence_of_dentry(dir: &CachedFile) -> Evidence {
-    if is_recent(dir) { Evidence::Recent } else { Evidence::None }
+    if dir.state().is_recent() { Evidence::Recent } else { Evidence::None }
 }

@@ -10,12 +10,12 @@ use std::{
 
 use forebay_vfs::{Credentials, FileAttributes, SourceError};
 
-use super::AttributeCache;
+use super::{AttributeCache, revalidation::validated_by_call};
 use crate::{
     context::Miss,
     file::{CachedFile, Freshness},
     freshness::Operation,
-    policy::{OPEN_VALIDITY, version_of},
+    policy::version_of,
 };
 
 /// The number of checks in flight.
@@ -52,10 +52,7 @@ pub(crate) struct Before {
 impl Before {
     pub(crate) fn of(file: &CachedFile) -> Self {
         let state = file.state();
-        Self {
-            version: version_of(&state.attributes),
-            is_recent: state.asked.is_some_and(|at| at.elapsed() < OPEN_VALIDITY),
-        }
+        Self { version: version_of(&state.attributes), is_recent: state.is_recent() }
     }
 }
 
@@ -74,11 +71,8 @@ impl AttributeCache {
         file: &CachedFile,
         began: Instant,
     ) -> Result<Option<FileAttributes>, SourceError> {
-        {
-            let state = file.state();
-            if state.is_valid_for_call(began) {
-                return Ok(Some(state.attributes.clone()));
-            }
+        if let Some(validated) = validated_by_call(file, began) {
+            return Ok(Some(validated.attributes));
         }
         let (_in_flight, before) = (self.checks.begin(), Before::of(file));
         let checked = self.unless_outage(Box::pin(self.request_check(user, file)).await)?;

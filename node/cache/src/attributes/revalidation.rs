@@ -129,13 +129,10 @@ impl AttributeCache {
         operation: Operation,
         began: Instant,
     ) -> Result<Validated, SourceError> {
-        {
-            let state = file.state();
-            if state.is_valid_for_call(began) {
-                return Ok(cached(&state, began));
-            }
+        match validated_by_call(file, began) {
+            Some(validated) => Ok(validated),
+            None => self.revalidate(user, file, operation, began).await,
         }
-        self.revalidate(user, file, operation, began).await
     }
 
     /// As [`AttributeCache::revalidate`], after the verdict that it needs a request.
@@ -308,6 +305,12 @@ impl AttributeCache {
         // Voids the validation of the pages that list the object.
         self.next_mutation_seq();
     }
+}
+
+/// The attributes, if they have left the source since a call `began`.
+pub(super) fn validated_by_call(file: &CachedFile, began: Instant) -> Option<Validated> {
+    let state = file.state();
+    state.is_valid_for_call(began).then(|| cached(&state, began))
 }
 
 /// The attributes of an entry that answers a call which `began` then.

@@ -16,7 +16,7 @@ use crate::{
     context::Miss,
     file::{CachedFile, CoarseTime, Found, Freshness, RequestStamp, digest},
     freshness::{self, Operation},
-    policy::{Consistency, LookupCache, OPEN_VALIDITY},
+    policy::{Consistency, LookupCache},
 };
 
 const NO_ACCESS: SourceError = SourceError::Errno(libc::EACCES);
@@ -239,10 +239,11 @@ impl DirectoryCache {
     /// Whether names are looked up at the source, because the owner's reply would end the dentries that this node and
     /// its clients have just kept across a mutation. If the source cannot verify names, the next mutation needs the owner's.
     pub(crate) fn bypasses_owner(&self, dir: &CachedFile) -> bool {
-        !self.shares_names(dir)
-            && is_recent(dir)
-            && !dir.state().carried_for().is_zero()
-            && self.context.remote.verifies_names(&dir.id())
+        let has_just_carried = || {
+            let state = dir.state();
+            state.is_recent() && !state.carried_for().is_zero()
+        };
+        !self.shares_names(dir) && has_just_carried() && self.context.remote.verifies_names(&dir.id())
     }
 
     pub(crate) async fn fetch_name(
@@ -413,11 +414,6 @@ impl DirectoryCache {
         }
         file
     }
-}
-
-/// Whether the directory was validated so recently that a dentry is as good as a lookup at the source.
-pub(crate) fn is_recent(dir: &CachedFile) -> bool {
-    dir.state().asked.is_some_and(|validated| validated.elapsed() < OPEN_VALIDITY)
 }
 
 fn named_at(dir: &CachedFile) -> Option<Instant> {

@@ -19,7 +19,7 @@ use forebay_vfs::{
 };
 
 pub(crate) use self::{
-    lookup::{CachedName, is_recent, record_name},
+    lookup::{CachedName, record_name},
     speculation::relisting_cost,
 };
 use crate::{
