@@ -233,8 +233,8 @@ impl CachedSource {
         Ok(ObjectReply { id, grant, access, data })
     }
 
-    /// Serves a peer's lookup in a directory that this node owns. The object's attributes are unverified, because only
-    /// its own file owner can validate them.
+    /// Serves a peer's lookup in a directory that this node owns. Only the object's own file owner can validate its
+    /// attributes, so they are unverified unless this lookup has just brought them from the source.
     async fn lookup_name_for(
         self: &Arc<Self>,
         peer: Requester,
@@ -250,23 +250,20 @@ impl CachedSource {
             !is_uncached && self.attributes.revalidate(user, &dir, this.directories.stat(), peer.began).await?.is_stale;
         // Read before the lookup, because its result must not be older than the attributes that are sent with it.
         let before = dir.state().attributes.clone();
-        let (found, before) = if is_uncached && dir.kind() == FileKind::Directory {
+        let (found, fetched) = if is_uncached && dir.kind() == FileKind::Directory {
             let (found, dir_attributes) = this.directories.lookup_uncached(user, &dir, name).await;
             let operation = if found.is_ok() { this.directories.stat() } else { this.directories.missing() };
             is_stale = dir_attributes.is_none()
                 && !self.attributes.verdict(&dir, &dir.state(), operation, peer.began).is_hit();
-            (found, dir_attributes.unwrap_or(before))
+            (found, dir_attributes)
         } else {
-            (this.lookup(user, &dir, name).await, before)
+            (this.lookup(user, &dir, name).await, None)
         };
         // A mutation may have ended meanwhile.
         let is_fetched_again = dir.state().may_hide_change();
-        let (found, before) = if is_fetched_again {
-            let (found, dir_attributes) = self.directories.fetch_name(user, &dir, name).await;
-            (found, dir_attributes.unwrap_or(before))
-        } else {
-            (found, before)
-        };
+        let (found, fetched) =
+            if is_fetched_again { self.directories.fetch_name(user, &dir, name).await } else { (found, fetched) };
+        let fetched_change = fetched.as_ref().map(|attributes| attributes.change);
         let key = match &found {
             Ok(file) => Some(file.key()),
             Err(SourceError::Errno(libc::ENOENT)) => None,
@@ -282,9 +279,16 @@ impl CachedSource {
                 && state.name(name) == Some(key)
                 && (is_fetched_again || !state.may_hide_change())
         });
-        let directory = grant.unwrap_or_else(|| AttributeGrant::unverified(before));
+        let directory = grant.unwrap_or_else(|| AttributeGrant::unverified(fetched.unwrap_or(before)));
+        // The peer takes such a reply as proof that the user may search this version of the directory.
+        let is_from_source = fetched_change == Some(directory.attributes.change);
         let object = found.map(|file| {
-            let grant = AttributeGrant::unverified(file.state().attributes.clone());
+            let state = file.state();
+            // Those of a tentative version would end the peer's grant.
+            let grant = match is_from_source && state.version.is_stable() && state.is_valid_for_call(peer.began) {
+                true => AttributeGrant::once(state.attributes.clone()),
+                false => AttributeGrant::unverified(state.attributes.clone()),
+            };
             ObjectReply { id: file.id(), grant, access: None, data: None }
         });
         Ok(LookupReply { directory: Some(directory), object })

@@ -17,7 +17,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_coherence::{
     SourceVersion,
-    coherence::{Coherence, PendingGrant, Route},
+    coherence::{Coherence, Route},
     messages::{FileRequest, LookupReply, Response, TARGETS_MAX},
     shared_intent::SharedIntents,
 };
@@ -190,13 +190,12 @@ impl ClusterSource {
                 if bytes > 0 {
                     self.search.cross_zone.count(node, bytes);
                 }
-                let results = calls.into_iter().zip(replies);
-                let convert =
-                    |((index, target, pending), reply): (
-                        (usize, LookupTarget, Arc<PendingGrant>),
-                        Result<LookupReply>,
-                    )| { (index, reply.map(|reply| lookup_result(node, &target, pending, reply))) };
-                Ok(results.map(convert).collect())
+                let results = calls.into_iter().zip(replies).map(|((index, target, pending), reply)| {
+                    let mut result = reply.map(|reply| lookup_result(node, &target, pending, reply));
+                    self.withhold_attributes(&target, &mut result);
+                    (index, result)
+                });
+                Ok(results.collect())
             }
             // The node may still be taking over, or another node is.
             None | Some(Ok(_)) => Err(Fallback::Retry),
@@ -261,13 +260,9 @@ impl ClusterSource {
         }
         self.report(versions).await;
         for (result, target) in results.iter_mut().zip(targets) {
-            match result {
-                _ if !self.can_expose(target) => *result = Err(SourceError::Unavailable),
-                // The dentry may be served, but the object's attributes may not.
-                Ok(LookupResult { object: Ok(object), .. }) if !self.can_expose(&LookupTarget::Object(object.id)) => {
-                    object.attributes_from = AttributeSource::Unverified;
-                }
-                _ => {}
+            match self.can_expose(target) {
+                true => self.withhold_attributes(target, result),
+                false => *result = Err(SourceError::Unavailable),
             }
         }
         for ((result, target), _) in results.iter_mut().zip(targets).zip(changing).filter(|(_, changing)| *changing) {
@@ -302,6 +297,15 @@ impl ClusterSource {
             LookupTarget::Name(id, name) => (id, Some(&name[..])),
         };
         self.coherence.can_expose(self.key(id), name)
+    }
+
+    /// A dentry may be served while the attributes of its object may not.
+    fn withhold_attributes(&self, target: &LookupTarget, result: &mut Result<LookupResult>) {
+        if let (LookupTarget::Name(..), Ok(LookupResult { object: Ok(object), .. })) = (target, result)
+            && !self.can_expose(&LookupTarget::Object(object.id))
+        {
+            object.attributes_from = AttributeSource::Unverified;
+        }
     }
 
     /// Waits while the source may show a mutation that no other node knows of. A short wait serves the client better

@@ -11,6 +11,7 @@ mod growth;
 mod histories;
 mod inheritance;
 mod links;
+mod lookups;
 mod outside_writers;
 mod parts;
 mod pnfs;
