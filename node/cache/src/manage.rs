@@ -239,6 +239,16 @@ impl CachedSource {
         chunks.filter(|chunk| stripes.has_chunk(entry.key, chunk.index.into())).map(|it| u64::from(it.length)).sum()
     }
 
+    /// Whether the NVMe store has taken all chunks of a file's selected stripes.
+    fn is_stored(&self, entry: &TreeEntry, stripes: &Stripes) -> bool {
+        let Some((version, size)) = self.version_and_size(entry) else { return false };
+        let next = |index| stripes.next_chunk((entry.key, size), index);
+        std::iter::successors(next(0), |index| next(index + 1)).all(|index| {
+            let index = u32::try_from(index).unwrap_or(u32::MAX);
+            self.data.cache.is_stored(&ChunkKey { file: entry.key, version, index })
+        })
+    }
+
     /// Writes the chunks of a file's selected stripes that are only in RAM to the NVMe store, in place of other versions.
     async fn persist_stripes(&self, entry: &TreeEntry, stripes: &Stripes) {
         let (cache, is_selected) =

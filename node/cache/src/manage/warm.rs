@@ -62,6 +62,8 @@ pub(super) const SOURCE_TIMEOUT: Duration = Duration::from_secs(60);
 const ATTEMPTS_MAX: u32 = 3;
 const TENTATIVE_PIN: &str = "cannot pin a file that is still changing; pin it when it is complete, or correct the \
     source's clock if it is ahead of this node's";
+const UNSTORED_PIN: &str = "not all of the file has reached the NVMe store; check the store with `forebay status`, and pin \
+    the file again";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WarmOptions {
@@ -521,6 +523,10 @@ impl<'a> Warmer<'a> {
             false => self.target(entry).pin_stripes(entry).await.map_err(|it| it.to_string()),
         };
         match pinned {
+            // The pin stays, and covers the chunks that are stored later.
+            Ok(()) if !self.source.is_stored(entry, &self.target(entry).stripes) => {
+                self.fail(entry, UNSTORED_PIN.into())
+            }
             Ok(()) => self.progress(entry).update(|totals| totals.pinned_files += self.target(entry).share(entry).0),
             Err(error) => {
                 let _ = self.source.data.cache.pin_file(entry.key, false).await;

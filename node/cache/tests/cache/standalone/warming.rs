@@ -7,7 +7,7 @@ use forebay_cache::{
     manage::{progress::Progress, warm::WarmOptions},
 };
 use forebay_fixtures::{apply, in_virtual_time, model::pattern, superuser};
-use forebay_store::{Cache, CacheOptions};
+use forebay_store::{Cache, CacheOptions, StoreOptions};
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
@@ -35,5 +35,26 @@ async fn chunk_counts_as_done_only_once_it_is_cached() {
             assert!(done <= cached, "{done} chunks are done and {cached} cached, with {chunks_of_a_client} reads");
         }
         assert_eq!((progress.now().0.done_bytes / MIB, cache.stats().ram.chunks), (CHUNKS, CHUNKS));
+    }
+}
+
+/// A store that is stalled or has failed leaves the data in RAM, as one that is closed does.
+#[apply(in_virtual_time)]
+async fn file_that_no_store_has_taken_does_not_count_as_pinned() {
+    let home = tempfile::tempdir().unwrap();
+    let store = Some(StoreOptions { bytes: Some(64 * MIB), ..StoreOptions::at(home.path()) });
+    let cache = Cache::open(CacheOptions { store, ..CacheOptions::ram(16 * MIB) }).unwrap();
+    cache.close().await;
+    let bench = Bench::with_cache("test://x", CachedOptions::default(), cache).await;
+    for (name, size) in [("empty", 0), ("small", 100), ("large", 3 * MIB)] {
+        bench.files.put(name, pattern(size as usize));
+    }
+    bench.settle().await;
+    for run in ["fetching", "cached"] {
+        let progress = Progress::default();
+        whole_tree(&bench.cached, &bench.root).warm(&WarmOptions { parallel: None, pin: true }, &progress).await;
+        let (totals, failures) = (progress.now().0, progress.failures());
+        assert_eq!((totals.pinned_files, totals.failed), (1, 2), "{run}: {totals:?}");
+        assert!(failures.iter().all(|failure| failure.reason.contains("NVMe store")), "{failures:?}");
     }
 }
