@@ -263,7 +263,6 @@ impl CachedSource {
         let is_fetched_again = dir.state().may_hide_change();
         let (found, fetched) =
             if is_fetched_again { self.directories.fetch_name(user, &dir, name).await } else { (found, fetched) };
-        let fetched_change = fetched.as_ref().map(|attributes| attributes.change);
         let key = match &found {
             Ok(file) => Some(file.key()),
             Err(SourceError::Errno(libc::ENOENT)) => None,
@@ -272,16 +271,17 @@ impl CachedSource {
         if options.open && is_stale {
             return Err(SourceError::Unavailable);
         }
-        // The grant is sent only if the granted version of the directory has exactly this dentry.
+        // The grant is sent only if the granted version of the directory has exactly this dentry. The peer also takes the
+        // reply as proof that the user may search that version.
         let grant = self.grant(peer, number, &dir).filter(|grant| {
             let state = dir.state();
             state.version_id() == grant.content
                 && state.name(name) == Some(key)
+                && fetched.as_ref().is_none_or(|fetched| fetched.change == grant.attributes.change)
                 && (is_fetched_again || !state.may_hide_change())
         });
+        let is_from_source = fetched.is_some();
         let directory = grant.unwrap_or_else(|| AttributeGrant::unverified(fetched.unwrap_or(before)));
-        // The peer takes such a reply as proof that the user may search this version of the directory.
-        let is_from_source = fetched_change == Some(directory.attributes.change);
         let object = found.map(|file| {
             let state = file.state();
             // Those of a tentative version would end the peer's grant.

@@ -302,6 +302,7 @@ impl ClusterSource {
     /// A dentry may be served while the attributes of its object may not.
     fn withhold_attributes(&self, target: &LookupTarget, result: &mut Result<LookupResult>) {
         if let (LookupTarget::Name(..), Ok(LookupResult { object: Ok(object), .. })) = (target, result)
+            && !matches!(object.attributes_from, AttributeSource::Unverified)
             && !self.can_expose(&LookupTarget::Object(object.id))
         {
             object.attributes_from = AttributeSource::Unverified;

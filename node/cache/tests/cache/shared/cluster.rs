@@ -13,8 +13,8 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_cache::{
-    CachedFile, CachedOptions, CachedSource, ChunkPeers, ChunkRequest, ChunkService, ClusterContext, Consistency,
-    PeerFetch, Policy, Transfers,
+    CachedFile, CachedOptions, CachedSource, CachedVolume, ChunkPeers, ChunkRequest, ChunkService, ClusterContext,
+    Consistency, PeerFetch, Policy, Transfers,
 };
 use forebay_cluster::{
     NodeLease, View,
@@ -34,7 +34,13 @@ use forebay_proto::cluster::{
     frame::{ChunkRange, Fetch, Priority},
 };
 use forebay_store::{Cache, CacheOptions, ChunkKey};
-use forebay_vfs::delegation::DelegationHost;
+use forebay_vfs::{
+    delegation::DelegationHost,
+    volume::{
+        Object,
+        caching::{CachingVolume, Stateless, StatelessCall, StatelessOpen},
+    },
+};
 use tokio::sync::watch;
 
 /// Each node's RAM for data, enough for everything that the tests read.
@@ -205,6 +211,19 @@ pub struct Member {
     view: watch::Sender<Option<Arc<View>>>,
     lease: watch::Sender<Option<NodeLease>>,
     task: tokio::task::JoinHandle<()>,
+}
+
+impl Member {
+    /// An NFSv3 LOOKUP in the root. Returns the file's size.
+    pub async fn nfs3_lookup(&self, name: &str) -> u64 {
+        let (volume, user, began) = (CachedVolume(self.cached.clone()), superuser(), Instant::now());
+        let root: Arc<dyn Object> = self.root.clone();
+        let file = volume.lookup_for_client(&user, &root, name.as_bytes()).await.unwrap();
+        match volume.open_statelessly(&user, &file, Stateless::Nfs3, StatelessCall::Other, began).await.unwrap() {
+            StatelessOpen::Validated(version) => version.size,
+            stale => panic!("{stale:?}"),
+        }
+    }
 }
 
 impl Drop for Member {

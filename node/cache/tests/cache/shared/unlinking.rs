@@ -2,7 +2,7 @@
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -11,10 +11,7 @@ use forebay_fixtures::{apply, superuser};
 use forebay_vfs::{
     SourceError,
     remote::DirectoryChange,
-    volume::{
-        Basis, NameIn, Object, Volume,
-        caching::{CachingVolume, Stateless, StatelessCall},
-    },
+    volume::{Basis, NameIn, Object, Volume, caching::CachingVolume},
 };
 use tokio::time::sleep;
 
@@ -107,10 +104,8 @@ async fn lookups_between_removals_cost_one_call_each_and_keep_the_clients_names(
         let mut last = change(member, "0", None, Basis::Lookup).await.unwrap().after;
         cluster.upstream.take_calls();
         for number in 0..10 {
-            let (user, name, began) = (superuser(), format!("other{number}"), Instant::now());
-            let file: Arc<dyn Object> = member.cached.lookup(&user, &member.root, name.as_bytes()).await.unwrap();
-            let volume = CachedVolume(member.cached.clone());
-            volume.open_statelessly(&user, &file, Stateless::Nfs3, StatelessCall::Other, began).await.unwrap();
+            let name = format!("other{number}");
+            member.nfs3_lookup(&name).await;
             let told = change(member, &name, None, Basis::Expectation).await.unwrap();
             assert!(told.atomic && told.before == last, "the client drops its names at {number}");
             last = told.after;
