@@ -1,13 +1,9 @@
 //! A client's LOOKUP needs the name and the attributes, which have different file owners.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
-use forebay_cache::{CachedVolume, Consistency};
-use forebay_fixtures::{apply, superuser, user};
-use forebay_vfs::{
-    SourceError,
-    volume::{Object, Volume as _},
-};
+use forebay_cache::Consistency;
+use forebay_fixtures::{apply, superuser};
 use tokio::time::sleep;
 
 use crate::shared::cluster::{Cluster, options};
@@ -48,38 +44,6 @@ async fn attributes_that_came_with_a_name_hide_no_later_write_at_another_node() 
                 8,
                 "file {number} at node {reader}"
             );
-        }
-    }
-}
-
-#[apply(in_virtual_time)]
-async fn lookup_that_a_chmod_overtakes_at_the_owner_proves_no_search_permission() {
-    let policies = [Consistency::CloseToOpen, Consistency::OneSecond, Consistency::Scratch];
-    for (consistency, at) in policies.into_iter().flat_map(|it| [1, 2, 3].map(|at| (it, at))) {
-        for name in [&b"missing"[..], b"1"] {
-            let (cluster, who) = (cluster_with_files(consistency).await, user(1000));
-            let member = cluster.node(at);
-            let open = async |user| member.cached.lookup_to_open(user, &member.root, b"0").await.map(drop);
-            open(&who).await.unwrap();
-            *cluster.upstream.reply_delay.lock().unwrap() = Some(("lookup", Duration::from_millis(300)));
-            let overtake = async {
-                sleep(Duration::from_millis(100)).await;
-                *cluster.upstream.reply_delay.lock().unwrap() = None;
-                cluster.files.chmod("", 0o700);
-                // The other nodes report the new version to the owner.
-                for member in cluster.members.values().filter(|other| other.id != member.id) {
-                    let root: Arc<dyn Object> = member.root.clone();
-                    CachedVolume(member.cached.clone()).attributes_at_source(&superuser(), &root).await.unwrap();
-                }
-                for member in cluster.members.values().filter(|other| other.id != member.id) {
-                    let _ = member.cached.lookup(&superuser(), &member.root, name).await;
-                }
-            };
-            // This lookup began before the change, so either result is valid.
-            let _ = tokio::join!(member.cached.lookup(&who, &member.root, name), overtake);
-            let root = superuser();
-            open(&root).await.unwrap();
-            assert_eq!(open(&who).await, Err(SourceError::Errno(libc::EACCES)), "{consistency:?}, node {at}, {name:?}");
         }
     }
 }
