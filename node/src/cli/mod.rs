@@ -19,7 +19,7 @@ use forebay_telemetry::text::escape;
 #[derive(Debug, Parser)]
 #[command(name = "forebay", version = VERSION, about, arg_required_else_help = true, max_term_width = 100)]
 #[command(
-    after_help = "Example:\n  forebay serve --export /tools=filer:/vol/tools --cache /var/cache/forebay\n  forebay status"
+    after_help = "Example:\n  forebay serve --export /tools=filer:/vol/tools,10.0.0.0/8,ro --cache /var/cache/forebay\n  forebay status"
 )]
 pub enum Command {
     /// Serve exports over NFSv4.2, NFSv4.1 and NFSv3.
@@ -171,5 +171,21 @@ mod tests {
         names.sort_unstable();
         listed.sort_unstable();
         assert_eq!(names, listed);
+    }
+
+    fn examples(command: &clap::Command) -> String {
+        let own = command.get_after_help().map(|text| format!("{text}\n"));
+        own.into_iter().chain(command.get_subcommands().map(examples)).collect()
+    }
+
+    #[test]
+    fn exports_in_the_examples_are_accepted_as_typed() {
+        let text = examples(&Command::command());
+        let words = text.split_whitespace().map(|word| word.trim_matches('\''));
+        let exports: Vec<_> = words.filter(|word| word.starts_with('/') && word.contains('=')).collect();
+        assert!(exports.len() >= 10, "{exports:?}");
+        for line in exports {
+            line.parse::<forebay_config::ExportSettings>().expect(line).with_defaults().expect(line);
+        }
     }
 }
