@@ -88,7 +88,7 @@ impl ClientRules {
         Access {
             is_sync: self.common().is_sync,
             security: strictest.filter(|_| self.0.iter().any(|rule| rule.access.security.is_some())),
-            is_secure: self.is_any_secure().then_some(true),
+            is_secure: self.0.iter().filter_map(|rule| rule.access.is_secure).max(),
             ..Access::default()
         }
     }

@@ -310,6 +310,19 @@ proptest! {
     }
 
     #[test]
+    fn new_clients_need_a_reserved_port_only_if_earlier_ones_did(
+        rules in any_rules(),
+        network in prop::sample::select(&NETWORKS[..]),
+    ) {
+        let stored = export(&line(&rules)).former_meaning();
+        let before = ExportSettings::new("/t", "nfs://filer/t", stored.iter().map(String::as_str)).unwrap();
+        for change in [format!("{network}(rw)"), format!("{network},rw")] {
+            let after = changed(&before, &change).with_defaults().unwrap();
+            prop_assert_eq!(after.clients.is_any_secure(), before.clients.is_any_secure(), "{}", change);
+        }
+    }
+
+    #[test]
     fn new_networks_get_no_right_of_another_client(
         rules in any_rules(),
         networks in prop::sample::subsequence(&NETWORKS[..5], 1..4).prop_shuffle(),
