@@ -200,7 +200,7 @@ variable "direct_reads" {
 }
 
 variable "monitoring_cidrs" {
-  description = "CIDR blocks from which Prometheus scrapes the nodes on port 9049. They can read metrics, status, users and paths; actions require the admin token."
+  description = "CIDR blocks from which Prometheus scrapes the nodes on port 9049. They can read health, status, problems and metrics; all else requires the admin token."
   type        = list(string)
   default     = []
 
