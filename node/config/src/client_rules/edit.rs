@@ -17,7 +17,7 @@ pub(crate) fn setting(option: &str) -> &str {
 }
 
 /// Merges new options into an export's. Each replaces those for the same setting, also in the rules. A client network
-/// replaces all earlier ones, and gets no right that was stated for other clients.
+/// replaces all earlier ones, and gets no right that was stated for other clients, except `insecure` if all had it.
 pub fn changed_options(before: &[String], given: &[String]) -> Vec<String> {
     let (Ok(old), Ok(new)) = (Notation::parse(before), Notation::parse(given)) else {
         // The caller gets the error when it parses the result.
@@ -80,7 +80,7 @@ impl ClientRules {
         }
     }
 
-    /// The options that restrict rather than grant, each as strict as for any client.
+    /// The options that say how clients must connect and write, each as strict as for any client.
     fn precautions(&self) -> Access {
         let flavors = self.0.iter().map(|rule| rule.access.security.clone().unwrap_or_default());
         let strictest = flavors

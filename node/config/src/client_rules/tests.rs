@@ -299,7 +299,7 @@ proptest! {
     }
 
     #[test]
-    fn new_rules_grant_what_the_model_does_and_keep_only_secure(before in any_rules(), rules in any_rules()) {
+    fn new_rules_grant_what_the_model_does_and_keep_only_the_port_rule(before in any_rules(), rules in any_rules()) {
         let before = export(&line(&before));
         let after = changed(&before, &line(&rules));
         let kept = before.clients.is_any_secure().then_some("secure");
