@@ -29,34 +29,8 @@ use crate::{
     },
 };
 
-const SOURCES: [(&str, &str); 25] = [
-    ("content.py", include_str!("content.py")),
-    ("executor.py", include_str!("executor.py")),
-    ("facts.py", include_str!("facts.py")),
-    ("filer.py", include_str!("filer.py")),
-    ("generator.py", include_str!("generator.py")),
-    ("host.py", include_str!("host.py")),
-    ("lock_generator.py", include_str!("lock_generator.py")),
-    ("lock_oracle.py", include_str!("lock_oracle.py")),
-    ("lock_run.py", include_str!("lock_run.py")),
-    ("main.py", include_str!("main.py")),
-    ("mounts.py", include_str!("mounts.py")),
-    ("open_files.py", include_str!("open_files.py")),
-    ("operations.py", include_str!("operations.py")),
-    ("oracle.py", include_str!("oracle.py")),
-    ("paced_generator.py", include_str!("paced_generator.py")),
-    ("paced_oracle.py", include_str!("paced_oracle.py")),
-    ("paced_run.py", include_str!("paced_run.py")),
-    ("probes.py", include_str!("probes.py")),
-    ("report.py", include_str!("report.py")),
-    ("run.py", include_str!("run.py")),
-    ("script.py", include_str!("script.py")),
-    ("settings.py", include_str!("settings.py")),
-    ("shell.py", include_str!("shell.py")),
-    ("shrink.py", include_str!("shrink.py")),
-    ("timed_run.py", include_str!("timed_run.py")),
-];
-const FILER: &str = include_str!("filer.sh");
+/// The Python files and `filer.sh`.
+const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/differential");
 const CLIENT: &str = "python3 -B /run/lab/main.py client /run/lab/sequences $ADDRESSES\n";
 /// The further addresses of the client guest, outside the range that [`Net`] gives to guests.
 const SPARE_ADDRESSES: &str = "10.71.0.9 10.71.0.8";
@@ -85,6 +59,13 @@ pub struct Report {
     pub text: String,
 }
 
+impl Report {
+    /// The kind of each difference, by which `chaos/known-differences.txt` lists it.
+    pub fn kinds(&self) -> impl Iterator<Item = &str> {
+        self.text.lines().filter_map(|line| line.strip_prefix("kind: "))
+    }
+}
+
 /// What a script needs of the lab: a kernel, and the exports of each kind of node.
 #[derive(Debug, Deserialize)]
 struct Plan {
@@ -103,10 +84,13 @@ struct Plan {
 pub fn run(work: &Work, binary: Option<&Path>, logs: Option<&Path>) -> Result<Report> {
     let binary = binary.map(PathBuf::from).map_or_else(forebay_binary, Ok)?;
     let dir = tempfile::Builder::new().prefix("forebay-differential-").tempdir()?;
+    let sources = python_sources()?;
+    sources.iter().try_for_each(|(name, text)| fs::write(dir.path().join(name), text))?;
     let script = write_script(work, dir.path())?;
     let net = Net::create()?;
     // The filer must outlast a client on an emulated machine.
-    let mut filer = guest(FILER).file_server().memory_mb(1536).limit(RUN_TIMEOUT * 5).boot(&net)?;
+    let filer = fs::read_to_string(Path::new(SOURCES).join("filer.sh")).context(SOURCES)?;
+    let mut filer = guest(&filer, &sources).file_server().memory_mb(1536).limit(RUN_TIMEOUT * 5).boot(&net)?;
     let (filer_address, node_addresses) = (filer.address().to_string(), nodes::addresses());
     let arguments = ["plan", "sequences", &filer_address].into_iter().chain(node_addresses.iter().map(String::as_str));
     let plan = python(dir.path(), &arguments.collect::<Vec<_>>())?;
@@ -114,7 +98,7 @@ pub fn run(work: &Work, binary: Option<&Path>, logs: Option<&Path>) -> Result<Re
     filer.wait_for("MARK serving")?;
 
     let addresses = format!("{filer_address} {SPARE_ADDRESSES} {}", node_addresses.join(" "));
-    let mut client = guest(CLIENT).file("sequences", &script).variable("ADDRESSES", addresses).memory_mb(768);
+    let mut client = guest(CLIENT, &sources).file("sequences", &script).variable("ADDRESSES", addresses).memory_mb(768);
     match plan.kernel.as_str() {
         "6.1" => {}
         "6.12" => client = client.kernel(Kernel::V6_12),
@@ -158,17 +142,29 @@ fn serve(request: &str, client: &Guest<'_>, nodes: &mut Nodes<'_>) -> Result<()>
     let (number, action) = request.split_once(' ').context("no action")?;
     match action.split(' ').collect::<Vec<_>>()[..] {
         ["refresh", node, path] => nodes.refresh(node.parse()?, path)?,
-        ["drain", node] => nodes.restart(node.parse()?)?,
-        _ => bail!("expected refresh or drain"),
+        ["drain", node] => nodes.drain(node.parse()?).and_then(|()| nodes.start_again(node.parse()?))?,
+        ["kill", node] => nodes.kill(node.parse()?)?,
+        ["start", node] => nodes.start_again(node.parse()?)?,
+        _ => bail!("expected refresh, drain, kill or start"),
     }
     client.signal(&format!("done-{number}"))
 }
 
-/// Puts the Python files and the script, as `sequences`, into `dir`. Returns the script.
-fn write_script(work: &Work, dir: &Path) -> Result<String> {
-    for (name, text) in SOURCES {
-        fs::write(dir.join(name), text)?;
+/// The names and texts of the Python files.
+fn python_sources() -> Result<Vec<(String, String)>> {
+    let mut sources = Vec::new();
+    for entry in fs::read_dir(SOURCES).context(SOURCES)? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name.ends_with(".py") && !name.starts_with("test_") {
+            sources.push((name, fs::read_to_string(entry.path())?));
+        }
     }
+    Ok(sources)
+}
+
+/// Puts the script, as `sequences`, beside the Python files in `dir`, and returns it.
+fn write_script(work: &Work, dir: &Path) -> Result<String> {
     let script = match work {
         Work::Seed(seed) => python(dir, &["generate", &seed.to_string()])?,
         Work::Script(script) => script.clone(),
@@ -185,6 +181,6 @@ fn python(dir: &Path, arguments: &[&str]) -> Result<String> {
     lab::run(Command::new("python3").current_dir(dir).args(["-B", "main.py"]).args(arguments))
 }
 
-fn guest(script: &str) -> KernelClient {
-    SOURCES.iter().fold(KernelClient::new(script), |guest, (name, text)| guest.file(name, text))
+fn guest(script: &str, sources: &[(String, String)]) -> KernelClient {
+    sources.iter().fold(KernelClient::new(script), |guest, (name, text)| guest.file(name, text))
 }

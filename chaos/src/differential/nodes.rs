@@ -39,7 +39,8 @@ fn address(host: u8) -> Ipv4Addr {
 
 /// A process on its own emulated host. It is killed on drop.
 struct Node {
-    child: Process,
+    /// `None` between a drain or a kill and the next start.
+    child: Option<Process>,
     command: Command,
     host: u8,
     namespace: Namespace,
@@ -99,14 +100,30 @@ impl<'run> Nodes<'run> {
         .map(drop)
     }
 
-    /// Drains a node with SIGTERM, and starts it again.
-    pub(super) fn restart(&mut self, node: Ipv4Addr) -> Result<()> {
+    /// Stops a node with SIGTERM.
+    pub(super) fn drain(&mut self, node: Ipv4Addr) -> Result<()> {
+        let mut child = self.take_process(node)?;
+        let status = child.terminate();
+        ensure!(status.success(), "the drain ended with {status}; its log:\n{}", child.log());
+        Ok(())
+    }
+
+    pub(super) fn kill(&mut self, node: Ipv4Addr) -> Result<()> {
+        self.take_process(node).map(drop)
+    }
+
+    /// Starts a node that was drained or killed, with its data.
+    pub(super) fn start_again(&mut self, node: Ipv4Addr) -> Result<()> {
         let index = self.position(node)?;
         let node = &mut self.running[index];
-        let status = node.child.terminate();
-        ensure!(status.success(), "the drain ended with {status}; its log:\n{}", node.child.log());
-        node.child = Process::spawn(&mut node.command, &self.dir.join(log_name(node.host)))?;
+        ensure!(node.child.is_none(), "the node is running");
+        node.child = Some(Process::spawn(&mut node.command, &self.dir.join(log_name(node.host)))?);
         self.wait_until_ready()
+    }
+
+    fn take_process(&mut self, node: Ipv4Addr) -> Result<Process> {
+        let index = self.position(node)?;
+        self.running[index].child.take().context("the node is not running")
     }
 
     fn position(&self, node: Ipv4Addr) -> Result<usize> {
@@ -115,7 +132,7 @@ impl<'run> Nodes<'run> {
 
     fn wait_until_ready(&mut self) -> Result<()> {
         let started = Instant::now();
-        while !self.running.iter().all(|node| self.is_ready(node.host)) {
+        while !self.running.iter().all(|node| node.child.is_none() || self.is_ready(node.host)) {
             self.check_running()?;
             ensure!(started.elapsed() < START_TIMEOUT, "the nodes were not ready within {START_TIMEOUT:?}");
             std::thread::sleep(POLL_INTERVAL);
@@ -126,7 +143,7 @@ impl<'run> Nodes<'run> {
     /// Fails if a node has exited.
     pub(super) fn check_running(&mut self) -> Result<()> {
         for node in &mut self.running {
-            if let Some(status) = node.child.exit_status() {
+            if let Some(status) = node.child.as_mut().and_then(Process::exit_status) {
                 let log = fs::read_to_string(self.dir.join(log_name(node.host))).unwrap_or_default();
                 bail!("the node at {} exited with {status}; its log:\n{log}", address(node.host));
             }
@@ -153,7 +170,7 @@ impl<'run> Nodes<'run> {
         command.arg("--cache").arg(self.dir.join(format!("cache-{host}")));
         command.args(exports.iter().map(|export| format!("--export={export}")));
         let child = Process::spawn(&mut command, &self.dir.join(log_name(host)))?;
-        self.running.push(Node { child, command, host, namespace });
+        self.running.push(Node { child: Some(child), command, host, namespace });
         Ok(())
     }
 
