@@ -5,9 +5,7 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use anyhow::Result;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
-use crate::{
-    cached, compare, day, distance, figures, full, peer, report::Name, simulation, store, suites, workloads::Kind,
-};
+use crate::{cached, compare, day, distance, figures, full, peer, report::Name, store, suites, workloads::Kind};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -67,8 +65,6 @@ pub enum Command {
         #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u16).range(1..))]
         count: u16,
     },
-    /// Simulate hundreds of nodes in virtual time: peer traffic, leader load and the failure of a third of the nodes.
-    Fleet(simulation::Options),
     /// Measure the metadata store: three Raft nodes in this process, each with its log on disk.
     Raft {
         /// Directory for the nodes' data, on the disk to measure [default: the system's temporary directory]

@@ -32,7 +32,6 @@ mod scale;
 mod schedule;
 mod server_metrics;
 mod servers;
-mod simulation;
 mod slow_source;
 mod store;
 mod suites;
@@ -75,7 +74,6 @@ fn main() -> Result<()> {
         Command::Handles { files } => handles::run(files),
         Command::Exports { count } => exports::run(count.into()),
         Command::Idle { clients } => idle::run(clients),
-        Command::Fleet(args) => simulation::run(&args),
         Command::Raft { directory, seconds, handles } => {
             raft::run(directory, Duration::try_from_secs_f64(seconds)?, handles)
         }
