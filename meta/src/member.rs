@@ -20,7 +20,7 @@ use crate::{
         self, ChangeError, Group, Options, Peer, Rpc, RpcReply, SnapshotAfter, StartError, Timing, Transport,
         TransportError, Vote,
     },
-    state::{BASE_VERSION, Command, Feature, Identity, LATEST_VERSION, NodeId, State},
+    state::{Command, Identity, LATEST_VERSION, NodeId, State},
 };
 
 /// The directory of the metadata store in a node's data directory.
@@ -71,7 +71,7 @@ impl OpenError {
 
 impl MetadataStore {
     /// Opens or creates a standalone node's metadata store in its data directory. `identity` is called only on the
-    /// first start. A store of an earlier release is raised to [`BASE_VERSION`].
+    /// first start.
     ///
     /// # Errors
     /// Fails if the directory is not writable, is in use by another process, or is corrupt.
@@ -94,15 +94,7 @@ impl MetadataStore {
         let store = MetadataStore(Backend::Replicated(group.clone()));
         // A linearizable read waits until the whole log is applied, so the state is complete.
         let result = match group.read_linearizable(|replica| replica.read(|state| state.identity.is_some())).await {
-            Ok(true) if store.read(|state| state.supports(Feature::Base)) => Ok(()),
-            Ok(true) => {
-                let checked = store.read(|state| state.running_nodes().collect());
-                store
-                    .propose(Command::Finalize { version: BASE_VERSION, checked })
-                    .await
-                    .map(drop)
-                    .map_err(|error| error.to_string())
-            }
+            Ok(true) => Ok(()),
             Ok(false) => {
                 // A new store has no earlier release to roll back to.
                 let bootstrap = async {

@@ -135,7 +135,7 @@ mod tests {
             sequence: 1,
             reclaim_until_ms: None,
         };
-        apply(&mut state, &Command::RecordClient(record));
+        apply(&mut state, &Command::RecordClientAfter { record, known: None });
         advance(&mut state, NODE_LEASE_MS + EARLY_REMOVAL_MIN_MS - 1);
         assert_eq!(next(&state, &group), None);
         advance(&mut state, 1);

@@ -36,6 +36,11 @@ pub async fn done(session: &Session, ops: impl IntoIterator<Item = Op>) -> Vec<O
     replies
 }
 
+/// The program of the previous release.
+pub fn previous_release() -> std::ffi::OsString {
+    std::env::var_os("FOREBAY_PREVIOUS").expect("run make test-long ONLY=upgrade")
+}
+
 pub struct Farm {
     pub home: tempfile::TempDir,
     /// `a` and `b` of the farm's addresses, 127.a.b.x.

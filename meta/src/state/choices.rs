@@ -10,7 +10,7 @@ use super::changes::{Changes, Table};
 pub struct Choices {
     /// The exports whose access an upgrade has spelled out, and that no operator has changed since.
     pub assumed_exports: BTreeSet<String>,
-    /// The cluster was upgraded from release 0.3.0, so what a node leaves unstated has the default of that release.
+    /// The store is from before release 0.4.0, so what a node leaves unstated has the default of release 0.3.0.
     pub has_assumed_settings: bool,
     /// Backups have been written with a stated recovery key, so no node derives one.
     pub has_stated_key: bool,

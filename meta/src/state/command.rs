@@ -1,7 +1,8 @@
 //! The commands of the metadata store and their replies.
 //!
 //! The encoding of commands is part of the log format and must never change. Add new variants only at the end, and
-//! never add a field to an existing one. The golden file contains one of each command.
+//! never add a field to an existing one. The golden file contains one of each command. No node sends the *retired* ones,
+//! which only old logs hold, and `replay.rs` applies.
 
 use serde::{Deserialize, Serialize};
 
@@ -66,7 +67,7 @@ pub enum Command {
     AssignFsid(FsidKey),
     /// Stores source handles that are too long to embed in a Forebay filehandle, by key.
     RegisterHandles(Vec<(HandleKey, Bytes)>),
-    /// Records that a client holds state, so that it may reclaim after a server restart.
+    /// Retired.
     RecordClient(ClientRecord),
     /// Removes a client with its locks and share reservations.
     ForgetClient {
@@ -95,46 +96,41 @@ pub enum Command {
     ReclaimComplete {
         clientid: u64,
     },
-    /// Acquires a byte-range lock.
+    /// Retired.
     Lock {
         file: FileKey,
-        /// The range, lock type and lock-owner.
         lock: ByteRangeLock,
-        /// Whether this is a blocking lock, for which the client will poll.
         waits: bool,
     },
-    /// Releases a byte range.
+    /// Retired.
     Unlock {
         file: FileKey,
         owner: StateOwner,
         range: Range,
     },
-    /// Releases all of a lock-owner's ranges in a file.
+    /// Retired.
     ReleaseOwner {
         file: FileKey,
         owner: StateOwner,
     },
-    /// Adds or updates an open-owner's share reservation.
+    /// Retired.
     Share {
         file: FileKey,
-        /// The open-owner and its access and deny modes.
         share: Share,
     },
-    /// Releases a share reservation.
+    /// Retired.
     Unshare {
         file: FileKey,
         owner: StateOwner,
     },
-    /// Pins a path in the cache.
+    /// Retired.
     Pin {
         export: String,
-        /// The path relative to the export's root.
         path: Bytes,
     },
-    /// Removes a pin.
+    /// Retired.
     Unpin {
         export: String,
-        /// The path relative to the export's root.
         path: Bytes,
     },
     PutSecret {
@@ -150,19 +146,19 @@ pub enum Command {
         /// The node's public key.
         key: Bytes,
     },
-    /// Like [`Command::ForgetClient`], for up to [`FORGET_MAX`] clients.
+    /// Retired.
     ForgetClients {
         clientids: Vec<u64>,
     },
-    /// Like [`Command::RecordClient`], but does not order incarnations by client ID, since each node issues its own. An
-    /// existing record of the client owner is replaced only if it is the one in `known`.
+    /// Records that a client holds state, so that it may reclaim after a server restart. An existing record of the client
+    /// owner is replaced only if it is the one in `known`.
     RecordClientAfter {
         record: ClientRecord,
         /// The client ID recorded for the client owner when the client introduced itself.
         known: Option<u64>,
     },
-    /// Like [`Command::ForgetClients`], but removes only clients whose home is still `node`. A client may have moved by
-    /// the time the command is applied.
+    /// Like [`Command::ForgetClient`], for up to [`FORGET_MAX`] clients whose home is still `node`. A client may have moved
+    /// by the time the command is applied.
     ForgetClientsAt {
         /// The node that proposes the removal.
         node: NodeId,
@@ -192,7 +188,8 @@ pub enum Command {
     },
     /// Offers, assigns or claims floating addresses.
     ChangeAddresses(super::addresses::AddressChange),
-    /// As [`Locking::Lock`] at `home`. The lock also conflicts with those under the other keys that have this identity.
+    /// Acquires a byte-range lock, if `home` is still the client's home. The lock also conflicts with those under the other
+    /// keys that have this identity. `waits`: it is a blocking lock.
     LockFile {
         home: Home,
         file: FileKey,
@@ -227,7 +224,7 @@ pub enum Command {
     },
     /// Replaces the record for recoveries, if that still has the given revision.
     SetRecovery(Box<super::recovery::RecoveryRecord>),
-    /// As [`Command::Finalize`], for a cluster of release 0.3.0. The same step spells out what that release has assumed.
+    /// As [`Command::Finalize`], for a store from before release 0.4.0. The same step spells out what was assumed then.
     FinalizeWithOptions {
         version: u32,
         checked: Vec<(NodeId, u32)>,
@@ -255,18 +252,18 @@ pub struct OptionsEdit {
     pub options: Vec<String>,
 }
 
-/// A lock or share reservation operation for [`Command::AtHome`]. The equivalent plain [`Command`]s are not fenced.
+/// A lock or share reservation operation for [`Command::AtHome`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Locking {
-    /// As [`Command::Lock`].
+    /// Retired.
     Lock(FileKey, ByteRangeLock, bool),
-    /// As [`Command::Unlock`].
+    /// Releases a byte range.
     Unlock(FileKey, StateOwner, Range),
-    /// As [`Command::ReleaseOwner`].
+    /// Releases all of a lock-owner's ranges in a file.
     ReleaseOwner(FileKey, StateOwner),
-    /// As [`Command::Share`].
+    /// Adds or updates an open-owner's share reservation.
     Share(FileKey, Share),
-    /// As [`Command::Unshare`].
+    /// Releases a share reservation.
     Unshare(FileKey, StateOwner),
     /// A lock-owner has learned that its locks were revoked. Those that it has acquired since then stay.
     Acknowledge(FileKey, StateOwner),
@@ -346,23 +343,12 @@ impl Command {
             | Self::SetHead { .. }
             | Self::AnnounceStop(_)
             | Self::SetStores { .. }
-            | Self::SetRecovery(_) => Some(Feature::Base),
-            Self::PutExport { record, .. } if record.options.iter().any(|it| it == "policy=one-second") => {
-                Some(Feature::ExactOpens)
-            }
-            Self::PutExport { name, record }
-                if name.starts_with('/') && record.options.iter().any(|it| it.starts_with("follow_clients=")) =>
-            {
-                Some(Feature::SafeDefaults)
-            }
-            Self::PutExport { record, .. }
-                if record.options.iter().any(|it| it == "locks=source" || it == "locks=local") =>
-            {
-                Some(Feature::SourceLocks)
-            }
-            Self::ChangeJournal(_) => Some(Feature::Journals),
-            Self::ChangeSourceLocks { .. } => Some(Feature::SourceLocks),
-            Self::UseStatedKey | Self::SetServers(_) | Self::UseClientLists(_) => Some(Feature::SafeDefaults),
+            | Self::SetRecovery(_)
+            | Self::UseStatedKey
+            | Self::SetServers(_)
+            | Self::UseClientLists(_)
+            | Self::ChangeSourceLocks { .. }
+            | Self::ChangeJournal(_) => Some(Feature::Base),
             _ => None,
         }
     }

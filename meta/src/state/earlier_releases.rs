@@ -1,11 +1,11 @@
-//! The rules that have changed before [`BASE_VERSION`]. The log of an earlier release is replayed under the rules of its
-//! time, and its rows stay as they are.
+//! The rules that have changed before [`BASE_VERSION`](super::BASE_VERSION). The log of an earlier release is replayed under
+//! the rules of its time, and its rows stay as they are.
 
-use super::{Changes, NodeId, State, Table, version::BASE_VERSION};
+use super::State;
 
 /// The version of a store that was never finalised.
 pub(super) const FIRST_VERSION: u32 = 1;
-/// The key in [`Table::Facts`] of the latest boot epoch when the version reached [`BASE_VERSION`].
+/// The key in [`Table::Facts`](super::Table::Facts) of a row that nothing reads any more.
 pub(super) const UPGRADE_EPOCH: &[u8] = b"upgrade epoch";
 
 impl State {
@@ -26,17 +26,16 @@ impl State {
 
     /// Blocked waiters have no priority, cycles are refused, and a host's port and state number end no lock.
     pub(super) fn has_lock_rules(&self) -> bool {
-        self.cluster_version() >= BASE_VERSION
+        self.cluster_version() >= 4
     }
 
-    /// Adds the rows that earlier versions lack.
-    pub(super) fn migrate_to_base(&mut self, changes: &mut Changes) {
-        self.nodes.fix_ring_tokens(self.now_ms, changes);
-        changes.put(Table::Facts, UPGRADE_EPOCH, self.nodes.upgrade_epoch.get_or_insert(self.epoch));
+    /// Each node has a ring token.
+    pub(super) fn has_ring_tokens(&self) -> bool {
+        self.cluster_version() >= 4
     }
 
-    /// Whether a node's latest process may have started before [`BASE_VERSION`].
-    pub fn predates_upgrade(&self, node: NodeId) -> bool {
-        self.nodes.node(node).zip(self.nodes.upgrade_epoch).is_none_or(|(node, epoch)| node.epoch <= epoch)
+    /// The leader keeps the record for recoveries.
+    pub fn has_recovery_record(&self) -> bool {
+        self.cluster_version() >= 4
     }
 }

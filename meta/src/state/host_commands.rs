@@ -307,7 +307,7 @@ impl State {
     }
 
     fn record_held(&mut self, (id, file): (u64, FileKey), changes: &mut Changes) {
-        let is_held = self.supports(Feature::SafeDefaults) && self.locks.holds_in(id, file);
+        let is_held = self.supports(Feature::Base) && self.locks.holds_in(id, file);
         self.clients.hosts.set_held((id, file), is_held, changes);
     }
 

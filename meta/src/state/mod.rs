@@ -25,6 +25,7 @@ mod locks;
 mod machines;
 mod nodes;
 pub(crate) mod recovery;
+mod replay;
 mod restore;
 mod ring_tokens;
 mod source_changes;
@@ -154,8 +155,6 @@ impl State {
                 None => Reply::Refused("the cluster has reached its limit of 1048576 file systems".into()),
             },
             Command::RegisterHandles(handles) => done(tables::register(handles, changes)),
-            Command::Pin { export, path } => done(self.pins.pin(export, path, changes)),
-            Command::Unpin { export, path } => found(self.pins.unpin(export, path, changes)),
             Command::PutSecret { name, secret } => done(self.secrets.put(name, secret, changes)),
             Command::RemoveSecret { name } => found(self.secrets.remove(name, changes)),
             Command::AdmitNode { key } => {
@@ -232,12 +231,6 @@ impl State {
 
     fn apply_for_clients(&mut self, command: &Command, changes: &mut Changes) -> Reply {
         match command {
-            Command::RecordClient(record) => {
-                let newest = self.clients.of_owner(&record.owner.0).map(|existing| existing.clientid);
-                // The client IDs that one node issues increase, so a smaller one is an earlier incarnation.
-                let known = newest.filter(|newest| *newest < record.clientid);
-                self.record_client(record, known, changes)
-            }
             Command::RecordClientAfter { record, known } => self.record_client(record, *known, changes),
             Command::ForgetClient { clientid } => found(self.remove_client(*clientid, changes)),
             Command::ForgetUnreclaimed { home } => {
@@ -276,7 +269,6 @@ impl State {
                     self.clients.update(*clientid, changes, |record| record.reclaim_until_ms.take().is_some());
                 found(was_reclaiming || had_deadline)
             }
-            Command::ForgetClients { clientids } => self.remove_clients(clientids, |_| true, changes),
             Command::ForgetClientsAt { node, clientids } => {
                 self.remove_clients(clientids, |record| record.home.node == *node, changes)
             }
@@ -297,22 +289,13 @@ impl State {
                 pairs.iter().for_each(|(file, identity)| self.locks.identify(*file, *identity, changes));
                 Reply::Done
             }
-            Command::Lock { file, lock, waits } => self.lock(*file, lock, *waits, changes),
-            Command::Unlock { file, owner, range } => {
-                self.apply_locking(&Locking::Unlock(*file, owner.clone(), *range), changes)
-            }
-            Command::ReleaseOwner { file, owner } => {
-                self.apply_locking(&Locking::ReleaseOwner(*file, owner.clone()), changes)
-            }
-            Command::Share { file, share } => self.share(*file, share, changes),
-            Command::Unshare { file, owner } => self.apply_locking(&Locking::Unshare(*file, owner.clone()), changes),
-            _ => Reply::Absent,
+            retired => self.replay(retired, changes),
         }
     }
 
     fn apply_locking(&mut self, locking: &Locking, changes: &mut Changes) -> Reply {
         match locking {
-            Locking::Lock(file, lock, waits) => return self.lock(*file, lock, *waits, changes),
+            Locking::Lock(file, lock, waits) => return self.replay_lock(*file, lock, *waits, changes),
             Locking::Share(file, share) => return self.share(*file, share, changes),
             Locking::Unlock(file, owner, range) => self.locks.unlock(*file, owner, *range, changes),
             Locking::ReleaseOwner(file, owner) => self.locks.release_owner(*file, owner, changes),
@@ -450,14 +433,7 @@ impl State {
         existed
     }
 
-    /// Acquires a lock for a recorded client only. An unrecorded client's lock would never be released.
-    fn lock(&mut self, file: FileKey, lock: &ByteRangeLock, waits: bool, changes: &mut Changes) -> Reply {
-        if !self.clients.is_recorded(lock.owner.clientid) {
-            return Reply::Absent;
-        }
-        granted(self.locks.lock(file, lock, waits, self.now_ms, changes))
-    }
-
+    /// Only a recorded client gets a reservation, since that of another would never be released.
     fn share(&mut self, file: FileKey, share: &Share, changes: &mut Changes) -> Reply {
         if !self.clients.is_recorded(share.owner.clientid) {
             return Reply::Absent;
@@ -524,7 +500,7 @@ impl State {
                 }
             },
             tables::HANDLE_REMOVALS => self.exports.handle_removals = decode_row(Table::Facts, value)?,
-            earlier_releases::UPGRADE_EPOCH => self.nodes.upgrade_epoch = Some(decode_row(Table::Facts, value)?),
+            earlier_releases::UPGRADE_EPOCH => {}
             choices::CHOICES => self.exports.choices = decode_row(Table::Facts, value)?,
             tables::SERVERS => self.exports.servers = decode_row(Table::Facts, value)?,
             recovery::RECOVERY => self.exports.recovery = decode_row(Table::Facts, value)?,

@@ -116,8 +116,6 @@ pub struct Nodes {
     stops: BTreeSet<NodeId>,
     /// The finalised cluster version.
     pub(super) version: Option<u32>,
-    /// Processes with later boot epochs have started at cluster version 4 or later.
-    pub(crate) upgrade_epoch: Option<u32>,
     pub(super) floating: super::addresses::FloatingAddresses,
     pub(super) machines: super::machines::Machines,
     pub(crate) heads: super::heads::Heads,
@@ -366,9 +364,6 @@ impl Nodes {
         self.stops.iter().for_each(|id| changes.put(Table::Facts, fact_key(STOP, *id), id));
         if let Some(version) = &self.version {
             changes.put(Table::Facts, super::version::VERSION, version);
-        }
-        if let Some(epoch) = &self.upgrade_epoch {
-            changes.put(Table::Facts, super::earlier_releases::UPGRADE_EPOCH, epoch);
         }
         if self.ring.epoch > 0 {
             changes.put(Table::Rings, number_key(0), &self.previous);

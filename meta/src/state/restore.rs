@@ -304,7 +304,7 @@ mod tests {
             sequence: 1,
             reclaim_until_ms: None,
         };
-        apply(Command::RecordClient(record));
+        apply(Command::RecordClientAfter { record, known: None });
         apply(Command::PutSecret { name: "authority.key".into(), secret: b"old".as_slice().into() });
         apply(Command::PutSecret { name: "other".into(), secret: b"kept".as_slice().into() });
         state

@@ -17,7 +17,7 @@ impl State {
 
     /// Whether the settings that a node leaves unstated have the defaults of release 0.3.0.
     pub fn has_former_defaults(&self) -> bool {
-        !self.supports(Feature::SafeDefaults) || self.exports.choices.has_assumed_settings
+        self.exports.choices.has_assumed_settings
     }
 
     /// The running processes, each of which must support a version before it is finalised.
@@ -57,11 +57,11 @@ impl State {
                     (assumed_exports, true, has_stated_key)
             });
         }
-        let had_base = self.supports(Feature::Base);
+        let had_ring_tokens = self.has_ring_tokens();
         self.set_version(version);
         changes.put(Table::Facts, VERSION, &version);
-        if !had_base && self.supports(Feature::Base) {
-            self.migrate_to_base(changes);
+        if !had_ring_tokens && self.has_ring_tokens() {
+            self.nodes.fix_ring_tokens(self.now_ms, changes);
         }
         self.record_all_held(changes);
         Reply::Done

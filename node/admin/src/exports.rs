@@ -321,7 +321,7 @@ async fn export_to_add(exports: &Exports, change: &Change) -> Result<ExportSetti
         let reason = format!("export {} already exists; use `forebay export set` to change its options", change.name);
         return Err(conflict(reason));
     }
-    exports.metadata().read(|state| config.for_cluster(state)).map_err(invalid)
+    config.with_defaults().map_err(invalid)
 }
 
 /// Also returns the previous options.
@@ -339,7 +339,7 @@ async fn record_to_set(exports: &Exports, change: &Change) -> Result<(ExportReco
     let existing = existing.ok_or_else(|| unknown(exports, &change.name))?;
     let options = if change.reset { given } else { changed_options(&existing.options, &given) };
     let config = ExportSettings::of_record(&change.name, &ExportRecord { options, source: existing.source });
-    let config = config.and_then(|config| exports.metadata().read(|state| config.for_cluster(state)));
+    let config = config.and_then(|config| config.with_defaults());
     let config = config.map_err(|error| Refusal(StatusCode::BAD_REQUEST, error.0))?;
     if config.key() != change.name {
         return Err(conflict("discover= cannot be changed; use `forebay export rm`, then `forebay export add`"));

@@ -126,7 +126,7 @@ pub struct Status {
     /// The machine and its Auto Scaling group, with `--imds`.
     #[serde(default)]
     pub fleet: Option<FleetStatus>,
-    /// `false` while the defaults of the previous release hold.
+    /// `false` while a rollback to the previous release is possible.
     #[serde(default)]
     pub is_finalised: Option<bool>,
     /// The problems of this node.

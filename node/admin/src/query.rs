@@ -2,8 +2,6 @@
 //!
 //! Messages are JSON, so that releases interoperate. Every query has a timeout, and an undecodable response counts as none.
 
-mod previous_release;
-
 use std::{
     collections::BTreeMap,
     sync::{Arc, Weak},
@@ -150,7 +148,7 @@ impl Queries {
         let queries = Arc::new(Self { admin, jobs, day: Default::default(), responder });
         if let Some(cluster) = &queries.admin.cluster {
             let handler = rpc::handler(Arc::new(QueryHandler(Arc::downgrade(&queries))));
-            previous_release::register(cluster, handler.clone());
+            cluster.register(Topic::Operators, handler.clone());
             cluster.register(Query::TOPIC, handler);
         }
         queries
@@ -186,15 +184,13 @@ impl Queries {
     ) -> Result<T, String> {
         let response = match self.admin.cluster.as_ref().filter(|_| node != self.me()) {
             None => self.answer(query.clone()).await.and_then(serde_json::from_value),
-            Some(cluster) => match cluster
-                .control
-                .call(NodeId(node), previous_release::topic(query), Query::encode(query), timeout)
-                .await
-            {
-                Ok(response) => serde_json::from_slice(&response),
-                Err(error) if error.is_unknown_topic() => return Err(STARTING.into()),
-                Err(CallError::NotSent(reason) | CallError::Unknown(reason)) => return Err(reason),
-            },
+            Some(cluster) => {
+                match cluster.control.call(NodeId(node), Query::TOPIC, Query::encode(query), timeout).await {
+                    Ok(response) => serde_json::from_slice(&response),
+                    Err(error) if error.is_unknown_topic() => return Err(STARTING.into()),
+                    Err(CallError::NotSent(reason) | CallError::Unknown(reason)) => return Err(reason),
+                }
+            }
         };
         response.map_err(|error| format!("cannot decode its response: {error}"))
     }

@@ -101,7 +101,7 @@ pub(super) fn add_problems(admin: &Admin, findings: &mut Vec<Finding>) {
             "Use an nfs:// source that passes `forebay probe`, or state locks=local if no other machine locks there.";
         warn("locks-refused", why, advice);
     }
-    let assumed = admin.server.plane.read(|state| state.exports.choices.assumed_exports.clone());
+    let assumed: Vec<_> = admin.exports.iter().flat_map(|exports| exports.assumed()).collect();
     let rows = admin.exports.iter().filter(|_| !assumed.is_empty()).flat_map(|exports| exports.rows());
     let is_local = |key: &str, record| {
         forebay_config::ExportSettings::of_record(key, record).is_ok_and(|it| it.options.locks == Locking::Local)
@@ -111,8 +111,8 @@ pub(super) fn add_problems(admin: &Admin, findings: &mut Vec<Finding>) {
         let why = format!(
             "{export} keeps local locks since the upgrade, and they do not exclude other machines at its source"
         );
-        let advice = "Confirm that with `forebay export set NAME locks=local`, or state locks=on to refuse exclusive locks that \
-                      the source cannot hold.";
+        let advice = "State locks=on for the export if its source passes `forebay probe`. Otherwise confirm locks=local, since \
+                      exclusive locks that the source cannot hold would be refused.";
         warn("assumed-local-locks", why, advice);
     }
 }

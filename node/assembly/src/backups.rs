@@ -64,7 +64,6 @@ pub(super) fn run(
         };
         until_key(true).await;
         let announce = async {
-            // Until the upgrade is finalised the proposal is refused.
             while states_key
                 && !metadata.read(|state| state.exports.choices.has_stated_key)
                 && metadata.propose(Command::UseStatedKey).await.is_err()

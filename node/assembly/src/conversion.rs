@@ -9,9 +9,9 @@ use forebay_cluster::{
     join::{Membership, MembershipFiles},
     options::ClusterConfig,
 };
-use forebay_config::{Settings, all_with_defaults};
-use forebay_exports::{source::restart, sources, table};
-use forebay_meta::{Command, MetadataStore, Reply, state::Feature};
+use forebay_config::{ExportSettings, Settings};
+use forebay_exports::{earlier_releases, source::restart, sources, table};
+use forebay_meta::{Command, MetadataStore, Reply};
 
 /// There is no way back: a member's store may be behind the cluster's, whose locks it would give away.
 pub(super) fn ensure_standalone(settings: &Settings) -> anyhow::Result<()> {
@@ -21,6 +21,15 @@ pub(super) fn ensure_standalone(settings: &Settings) -> anyhow::Result<()> {
         settings.data_dir.display()
     );
     Ok(())
+}
+
+/// What a standalone node serves. The store of an earlier release is migrated first.
+pub(super) async fn standalone_exports(
+    settings: &Settings,
+    metadata: &MetadataStore,
+) -> anyhow::Result<Vec<ExportSettings>> {
+    earlier_releases::migrate(metadata, None, &settings.exports).await?;
+    Ok(forebay_exports::to_serve(&settings.exports, metadata).await?)
 }
 
 /// Does nothing unless the data directory is that of a standalone node.
@@ -50,22 +59,21 @@ pub(super) async fn convert(settings: &Settings, cluster: &ClusterConfig) -> any
 
 /// Stores what a standalone node has only in its own files. Returns the cluster's ID.
 async fn prepare(settings: &Settings, metadata: &MetadataStore) -> anyhow::Result<uuid::Uuid> {
-    let (identity, is_finalised, stored) = metadata.read(|state| {
+    let (identity, stored) = metadata.read(|state| {
         let configured = state.exports.iter().filter(|(_, record)| table::origin(record).is_none());
-        (
-            state.identity.clone(),
-            state.supports(Feature::NamedClients),
-            configured.map(|(key, _)| key.to_owned()).collect::<Vec<_>>(),
-        )
+        (state.identity.clone(), configured.map(|(key, _)| key.to_owned()).collect::<Vec<_>>())
     });
     let id = identity.context("it has no identity")?.cluster;
     ensure!(
         metadata.read(|state| state.nodes.iter().next().is_none()),
         "it has lost its membership; empty the directory"
     );
-    ensure!(is_finalised, "start it without --cluster, and run `forebay upgrade finalize` first");
     ensure!(!settings.exports.is_empty(), "give it the exports that it has served");
-    let mut exports = all_with_defaults(&settings.exports)?;
+    let mut exports = standalone_exports(settings, metadata).await?;
+    ensure!(
+        !metadata.read(earlier_releases::has_assumed_lines),
+        "its exports rely on the defaults of an earlier release; start it without --cluster, and mend `assumed-access` first"
+    );
     metadata.read(|state| exports.iter_mut().for_each(|export| sources::keep_spelling(export, state)));
     let succession = crate::original::succession(settings, metadata, &id).await?;
     // A restore, or an earlier attempt, may have left others.

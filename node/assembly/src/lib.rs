@@ -126,9 +126,9 @@ async fn open_and_assemble(
         conversion::ensure_standalone(&settings)?;
         let metadata = MetadataStore::open(&settings.data_dir, || membership::identity(uuid::Uuid::new_v4())).await?;
         status.send_replace("opening the cache".into());
-        let started = match forebay_exports::to_serve(&settings.exports, &metadata) {
+        let started = match conversion::standalone_exports(&settings, &metadata).await {
             Ok(exports) => assemble(Settings { exports, ..settings }, &around, (metadata.clone(), keys), None).await,
-            Err(error) => Err(error.into()),
+            Err(error) => Err(error),
         };
         if started.is_err() {
             metadata.close().await;
@@ -194,9 +194,6 @@ async fn assemble(
                 cluster.run(storage::copy_out_when_at_risk(fleet, transfers));
             }
             let exports = Exports::start(cluster, server.clone(), network.clone());
-            if let Some(coherence) = network.coherence() {
-                exports.withdraw_write_delegations(cluster, coherence).await?;
-            }
             (server, network, transfers, exports)
         }
     };

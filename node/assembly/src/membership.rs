@@ -8,7 +8,8 @@ use forebay_cluster::{
     membership::{Cluster, NodeOptions},
     options::ClusterConfig,
 };
-use forebay_config::{ExportSettings, Settings, all_with_defaults};
+use forebay_config::{ExportSettings, Settings, all_meant};
+use forebay_exports::earlier_releases;
 use forebay_meta::{Command, OpenError, Reply, state::Identity};
 use forebay_recovery::Recovery;
 
@@ -33,7 +34,9 @@ pub(super) async fn join(
 ) -> anyhow::Result<Arc<Cluster>> {
     let cache = &settings.cache;
     let cache_bytes = cache.store_bytes.unwrap_or(0).saturating_mul(cache.stores.len() as u64).max(cache.ram);
-    let seeds = Some(recovery.guard(seeds, all_with_defaults(&settings.exports).err().map(|error| error.0)));
+    let seeds = Some(
+        recovery.guard(seeds, all_meant(&settings.exports, ExportSettings::with_defaults).err().map(|error| error.0)),
+    );
     // Without its replica, such a node might start a new cluster, in which all filehandles are stale.
     let bootstraps_alone = cluster.expect == Some(1);
     let options =
@@ -53,11 +56,13 @@ pub(super) async fn join(
 }
 
 /// Replaces the configured exports with the cluster's. If the cluster has none, proposes the configured ones first.
+/// The store of an earlier release is migrated before that.
 pub(super) async fn with_cluster_exports(cluster: &Cluster, settings: Settings) -> anyhow::Result<Settings> {
+    earlier_releases::migrate(&cluster.plane, Some(cluster), &settings.exports).await?;
     let read = || cluster.plane.read_linearizable(|state| state.exports.iter().next().is_none());
     if read().await.context("cannot read the exports from the metadata store")? {
         for export in &settings.exports {
-            let meant = cluster.plane.read(|state| export.for_cluster(state));
+            let meant = cluster.plane.read(|state| earlier_releases::meaning(export, state));
             let Ok(meant) = meant.inspect_err(|error| tracing::warn!(%error, "ignoring a configured export")) else {
                 continue;
             };
@@ -79,10 +84,13 @@ pub(super) async fn with_cluster_exports(cluster: &Cluster, settings: Settings) 
     let exports: Vec<_> =
         records.iter().filter_map(|(name, record)| ExportSettings::of_record(name, record).ok()).collect();
     let meaning =
-        |export: &ExportSettings| (export.key(), export.url.clone(), BTreeSet::from_iter(export.former_meaning()));
+        |export: &ExportSettings| (export.key(), export.url.clone(), BTreeSet::from_iter(export.former_access()));
     let served: BTreeSet<_> = exports.iter().map(meaning).collect();
     let is_served = |own: &ExportSettings| {
-        served.contains(&meaning(own)) || own.with_defaults().is_ok_and(|own| served.contains(&meaning(&own)))
+        [Ok(own.clone()), own.with_defaults(), own.as_stored_earlier()]
+            .iter()
+            .flatten()
+            .any(|own| served.contains(&meaning(own)))
     };
     for own in settings.exports.iter().filter(|own| !is_served(own)) {
         tracing::warn!(export = %own.name, "ignoring configured export: it does not match the cluster's exports");

@@ -15,7 +15,6 @@ use std::{
 use anyhow::Context as _;
 use forebay_client::Connection;
 use forebay_config::Settings;
-use forebay_meta::{MetadataStore, state::Feature};
 use forebay_proto::{
     nfs3::{
         self, Procedure, call_record, mount,
@@ -57,20 +56,16 @@ pub(crate) struct Ports {
     pub(crate) mount: Option<u16>,
     /// MOUNT is served over UDP.
     pub(crate) has_udp: bool,
-    /// That of a cluster, whose other nodes may get the calls for these ports.
-    pub(crate) metadata: Option<MetadataStore>,
 }
 
 impl Ports {
     /// Those for TCP come first. `udp` is the port of MOUNT over UDP, unless one was given.
     fn mappings(&self, udp: u16) -> Vec<Mapping> {
-        let is_everywhere = |metadata: &MetadataStore| metadata.read(|state| state.supports(Feature::MountOverUdp));
-        let has_udp = self.has_udp && self.metadata.as_ref().is_none_or(is_everywhere);
         let mapping = |(program, version), protocol, port: u16| {
             let port = self.mount.filter(|_| program == mount::PROGRAM).unwrap_or(port).into();
             Mapping { program, version, protocol, port }
         };
-        let over_udp = PROGRAMS.into_iter().filter(|(program, _)| has_udp && *program == mount::PROGRAM);
+        let over_udp = PROGRAMS.into_iter().filter(|(program, _)| self.has_udp && *program == mount::PROGRAM);
         let over_tcp = PROGRAMS.into_iter().map(|program| mapping(program, portmap::TCP, self.nfs.port()));
         over_tcp.chain(over_udp.map(|program| mapping(program, UDP, udp))).collect()
     }
@@ -252,7 +247,7 @@ mod tests {
     }
 
     pub(super) fn ports(port: u16) -> Ports {
-        Ports { nfs: (Ipv4Addr::LOCALHOST, port).into(), mount: None, has_udp: true, metadata: None }
+        Ports { nfs: (Ipv4Addr::LOCALHOST, port).into(), mount: None, has_udp: true }
     }
 
     fn own(port: u16) -> Vec<Mapping> {

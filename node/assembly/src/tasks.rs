@@ -98,12 +98,7 @@ impl BackgroundTasks {
         tasks.spawn("the record of clients' names", |stop| {
             client_names::save_changes(hosts.clone(), settings.data_dir.clone(), stop)
         });
-        let ports = portmapper::Ports {
-            nfs,
-            mount: settings.mount.map(|it| it.port()),
-            has_udp: datagrams.is_some(),
-            metadata: cluster.as_ref().map(|it| it.plane.clone()),
-        };
+        let ports = portmapper::Ports { nfs, mount: settings.mount.map(|it| it.port()), has_udp: datagrams.is_some() };
         if settings.nfs3 && !settings.is_port_mapper_off {
             tasks.spawn("the port mapper", |stop| portmapper::register(ports, Arc::downgrade(&server), health, stop));
         }

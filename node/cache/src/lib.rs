@@ -339,10 +339,6 @@ impl CachedSource {
     /// Drops all cached metadata, so that the next requests go to the source. File data stays cached.
     pub fn invalidate_metadata(&self) {
         self.attributes.clear();
-        self.drop_listings();
-    }
-
-    pub fn drop_listings(&self) {
         self.directories.pages.clear();
     }
 

@@ -44,8 +44,8 @@ pub enum OnPartition {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
     pub consistency: Consistency,
-    /// Whether calls that may be opens ask the source. `close-to-open` lacks this only if nobody else writes at the source,
-    /// or before an upgrade from 0.3.0 is finalised. Files then keep their attribute timeout too.
+    /// Whether calls that may be opens ask the source. `close-to-open` lacks this only if nobody else writes at the source.
+    /// Files then keep their attribute timeout too.
     pub checks_opens: bool,
     /// The attribute timeout of a file that has just changed.
     pub acregmin: Duration,

@@ -13,7 +13,7 @@ use parking_lot::RwLock;
 /// Maximum size of a request or response. Fits a directory page or the data of a small file, with its metadata.
 pub const MESSAGE_MAX: usize = 4 << 20;
 
-/// Selects the handler of a message.
+/// Selects the handler of a message. Number 5 is retired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u32)]
 pub enum Topic {
@@ -24,9 +24,7 @@ pub enum Topic {
     /// Opens and locks.
     State = 3,
     Exports = 4,
-    /// The RAM chunks of a draining node of release 0.3.0.
-    Chunks = 5,
-    /// Admin requests that release 0.3.0 expects here.
+    /// Three of the queries of [`Topic::Administration`], which release 0.4.0 sends here.
     Operators = 6,
     /// Duplicate detection for non-idempotent calls.
     Duplicates = 7,

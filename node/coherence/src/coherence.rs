@@ -232,7 +232,6 @@ impl Coherence {
         cluster.register(Topic::Expiry, coherence.expiry_handler());
         cluster.register(Topic::Inheritance, coherence.inheritance_handler());
         cluster.register(Topic::Links, coherence.links_handler());
-        // Last, because 0.3.0 takes a node that serves only this topic for one without the others.
         cluster.register(Topic::Files, Arc::new(FilesHandler(coherence.clone())));
         let (runner, guard) = (coherence.clone(), CloseOnDrop(coherence.clone()));
         let (view, lease) = (cluster.view.clone(), cluster.lease.clone());

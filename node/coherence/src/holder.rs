@@ -139,11 +139,6 @@ impl GrantHolder {
         }
     }
 
-    /// Whether this node has a valid grant for the file.
-    pub fn has_valid_grant(&self, file: FileKey, now: u64) -> bool {
-        self.valid_grant(file, now).is_some()
-    }
-
     /// Returns the number of the request that obtained the file's grant, if the grant is valid.
     pub(crate) fn valid_grant(&self, file: FileKey, now: u64) -> Option<u64> {
         let grant = self.grants.get(&file)?;

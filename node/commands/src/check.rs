@@ -98,7 +98,7 @@ fn describe(path: &str, outlook: &Outlook) -> String {
     };
     let mut text = format!("with the source down, {} is ", escape(path));
     if !outlook.keeps_names {
-        return text + "not readable: that needs serve_stale, and a finalised upgrade";
+        return text + "not readable: that needs serve_stale";
     }
     if !outlook.missing.is_empty() {
         return text + &format!("not fully readable; run `forebay pin`\n  {}", lack(&outlook.missing));

@@ -99,7 +99,8 @@ fn render(status: &Status, savings: Option<Savings>) -> String {
         status.locks,
     );
     if status.is_finalised == Some(false) {
-        text += "upgrade  not finalised: the defaults of the previous release hold until `forebay upgrade finalize`\n";
+        text +=
+            "upgrade  not finalised: what the previous release cannot read is off until `forebay upgrade finalize`\n";
     }
     if !matches!(status.tls.as_str(), "" | "off") {
         text += &format!("tls      {}\n", status.tls);

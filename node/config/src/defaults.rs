@@ -4,7 +4,6 @@
 //! spelled out before it is served or stored (decision 69).
 
 use forebay_cache::Consistency;
-use forebay_meta::{State, state::Feature};
 use forebay_server::files::Locking;
 
 use crate::{ConfigError, ExportSettings};
@@ -20,14 +19,16 @@ pub struct Stated {
     pub refuses_backups: bool,
 }
 
-/// [`ExportSettings::with_defaults`] for each export.
+/// What each export means, such as by [`ExportSettings::with_defaults`].
 ///
 /// # Errors
 /// The message has each one that is refused.
-pub fn all_with_defaults(exports: &[ExportSettings]) -> Result<Vec<ExportSettings>, ConfigError> {
+pub fn all_meant(
+    exports: &[ExportSettings],
+    meaning: impl Fn(&ExportSettings) -> Result<ExportSettings, ConfigError>,
+) -> Result<Vec<ExportSettings>, ConfigError> {
     let mut errors = Vec::new();
-    let all =
-        exports.iter().filter_map(|export| export.with_defaults().map_err(|error| errors.push(error.0)).ok()).collect();
+    let all = exports.iter().filter_map(|export| meaning(export).map_err(|error| errors.push(error.0)).ok()).collect();
     if errors.is_empty() { Ok(all) } else { Err(ConfigError(errors.join("\n"))) }
 }
 
@@ -47,10 +48,10 @@ impl ExportSettings {
         let example = |option: String| if option == "*" && !self.names_clients { "10.0.0.0/8".into() } else { option };
         Err(ConfigError(format!(
             "export `{}` must state its clients (a network, an address, a name, or `*` for all), and `ro` or `rw`. For example:\n  {}\n\
-             This grants what release 0.3.0 granted, but that release cannot read it:\n  {}",
+             This grants what releases before 0.4.0 granted:\n  {}",
             self.name,
             self.line(&options.into_iter().map(example).collect::<Vec<_>>()),
-            self.line(&self.former_meaning()),
+            self.line(&self.former_access()),
         )))
     }
 
@@ -59,24 +60,8 @@ impl ExportSettings {
         self.widenings.first().map_or(Ok(()), |why| Err(ConfigError(format!("export `{}`: {why}", self.name))))
     }
 
-    /// What an operator's line means at the cluster's version, in the form to store.
-    ///
-    /// # Errors
-    /// See [`ExportSettings::with_defaults`].
-    pub fn for_cluster(&self, state: &State) -> Result<Self, ConfigError> {
-        if state.supports(Feature::SafeDefaults) {
-            self.with_defaults()
-        } else if self.clients.names().next().is_some() {
-            Err(ConfigError(format!("export `{}`: {}", self.name, Feature::NamedClients.refusal())))
-        } else if self.is_one_volume {
-            Err(ConfigError(format!("export `{}`: {}", self.name, Feature::OneVolume.refusal())))
-        } else {
-            self.with_options(&self.former_options())
-        }
-    }
-
     /// Whether `locks=on` sends the locks of some of the export's clients to the source.
-    pub fn needs_source_locks(&self) -> bool {
+    pub(crate) fn needs_source_locks(&self) -> bool {
         let is_exact = matches!(self.remote.cached.policy.consistency, Consistency::CloseToOpen | Consistency::Strict);
         let is_writable = !self.options.read_only || self.rules().iter().any(|rule| !rule.read_only);
         !self.is_local()
@@ -90,7 +75,7 @@ impl ExportSettings {
         [&[format!("{}={}", self.name, self.url.replace(',', "%2C"))], options].concat().join(",")
     }
 
-    fn with_options(&self, options: &[String]) -> Result<Self, ConfigError> {
+    pub(crate) fn with_options(&self, options: &[String]) -> Result<Self, ConfigError> {
         Self::new(&self.name, &self.url, options.iter().map(String::as_str))
     }
 }
@@ -127,7 +112,6 @@ mod tests {
                 lines.map(|line| line.parse::<ExportSettings>().unwrap().with_defaults().unwrap()).collect();
             assert!(lines[0].options.is_secure && (lines[0].options.read_only || typed.contains("rw")), "{message}");
             assert_eq!((lines[1].rules(), lines[1].follows_clients), (export(typed).rules(), Some(false)), "{message}");
-            assert!(lines[1].is_spelled_out() && !export(typed).is_spelled_out(), "{typed}");
         }
     }
 

@@ -75,8 +75,6 @@ pub struct Server {
 pub struct RemoteSettings {
     /// Cache policy and read-ahead.
     pub cached: CachedOptions,
-    /// The policy's `serve_stale` is not that of its preset.
-    pub states_serve_stale: bool,
     /// Memory for the metadata cache; `None`: a share of the RAM cache.
     pub metadata: Option<u64>,
     /// Bytes of the NVMe store that the export may fill.
@@ -110,7 +108,6 @@ impl Default for RemoteSettings {
     fn default() -> Self {
         Self {
             cached: CachedOptions::default(),
-            states_serve_stale: false,
             metadata: None,
             quota: None,
             connections: None,
@@ -436,7 +433,7 @@ impl RemoteSettings {
                     _ => return Err(format!("`{value}`: expected all, positive or none")),
                 }
             }
-            "serve_stale" => (policy.serve_stale, self.states_serve_stale) = (units::duration(value)?, true),
+            "serve_stale" => policy.serve_stale = units::duration(value)?,
             "on_partition" => {
                 policy.on_partition = match value {
                     "serve" => OnPartition::Serve,

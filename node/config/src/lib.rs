@@ -19,7 +19,6 @@ mod lenient;
 mod machine;
 pub mod memory_limit;
 mod options;
-mod previous_release;
 mod settings;
 pub mod spelling;
 pub mod text;
@@ -32,8 +31,7 @@ pub use admin::{ADMIN_TOKEN_FILE, ADMIN_TOKEN_VARIABLE, admin_token, generate_to
 pub use backup::{BackupConfig, BackupFlags};
 pub use client_rules::{ClientRules, changed_options};
 pub use cluster::{ClusterFlags, join_token, refuse_local};
-pub use defaults::{Stated, all_with_defaults};
-pub use earlier_releases::current_option;
+pub use defaults::{Stated, all_meant};
 pub use export::{ExportSettings, RemoteSettings, Server, SourceConfig};
 pub use options::{FileExport, Options};
 pub use settings::{AdminReads, CacheSettings, Rebalance, Settings};

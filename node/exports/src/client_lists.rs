@@ -4,11 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use forebay_config::{ExportSettings, SourceConfig};
 use forebay_proto::nfs3::mount::ExportNode;
-use forebay_server::files::{
-    clients::{Clients, Name},
-    export::ClientList,
-    hosts::Hosts,
-};
+use forebay_server::files::{clients::Clients, export::ClientList};
 use forebay_vfs::SourceError;
 use ipnet::IpNet;
 
@@ -34,23 +30,6 @@ fn merged(list: Vec<Clients>) -> Arc<[Clients]> {
     named.dedup();
     let networks = IpNet::aggregate(&networks.iter().filter_map(|it| it.network).collect());
     networks.into_iter().map(Clients::from).chain(named).collect()
-}
-
-/// The list with only networks, which is what release 0.3.0 reads. Wildcards, netgroups and hosts that have never
-/// been resolved are left out.
-pub(super) async fn as_networks(list: ClientList, hosts: &Arc<Hosts>) -> ClientList {
-    let (list, mut networks) = (list?, Vec::new());
-    for clients in list.iter() {
-        match (clients.network, clients.names()) {
-            (_, []) => networks.push(clients.clone()),
-            (None, [host @ Name::Host(_)]) => {
-                let addresses = hosts.addresses(host).await.unwrap_or_default();
-                networks.extend(addresses.into_iter().map(|address| Clients::from(IpNet::from(address))));
-            }
-            _ => {}
-        }
-    }
-    Some(merged(networks))
 }
 
 /// The entries of a server's client lists, by the path of the export.

@@ -228,16 +228,10 @@ impl Scanner {
         let scheme = if matches!(self.config.source, SourceConfig::Nfs3(_)) { "nfs3" } else { "nfs" };
         let (mut commands, mut added) = (Vec::new(), 0);
         self.covered.retain(|path| paths.contains_key(path));
-        let has_names = self.exports.metadata.read(|state| state.supports(forebay_meta::state::Feature::NamedClients));
         for (path, entries) in paths {
             let name = table::join(&self.config.name, scan::below(path, &base).unwrap_or_default());
             let url = table::url(scheme, &Server { path: path.clone(), ..self.server.clone() });
-            let clients = match self.rule.follows_clients.then(|| client_lists::parse(entries)) {
-                Some(list) if !has_names => {
-                    Some(client_lists::as_networks(list, &self.exports.server.namespace.hosts).await)
-                }
-                list => list,
-            };
+            let clients = self.rule.follows_clients.then(|| client_lists::parse(entries));
             let record = |url| match &clients {
                 Some(clients) => table::listed_for(table::derived(&self.key, url), clients),
                 None => table::derived(&self.key, url),

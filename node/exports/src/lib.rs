@@ -8,9 +8,9 @@
 pub mod backups;
 mod client_lists;
 mod discovery;
+pub mod earlier_releases;
 pub mod edits;
 mod inner_volumes;
-mod previous_release;
 pub mod probe;
 mod referrals;
 mod scan;
@@ -37,7 +37,7 @@ use forebay_cluster::{
 use forebay_config::{ConfigError, ExportSettings, SourceConfig, refuse_local};
 use forebay_meta::{
     MetadataStore,
-    state::{ExportRecord, Feature, NodeId, Servers},
+    state::{ExportRecord, NodeId, Servers},
 };
 use forebay_server::{files::Export, server::Server};
 use forebay_sources::local::{LocalOptions, LocalSource};
@@ -295,10 +295,8 @@ impl Exports {
 
     /// The configured exports of a cluster node, as the cluster would have stored them.
     fn rows_to_compare(&self, configured: &[ExportSettings]) -> Rows {
-        let meant = |export: &ExportSettings| {
-            self.metadata
-                .read(|state| export.for_cluster(state).ok().filter(|_| !state.exports.choices.has_assumed_settings))
-        };
+        let has_former_defaults = self.metadata.read(forebay_meta::State::has_former_defaults);
+        let meant = |export: &ExportSettings| export.with_defaults().ok().filter(|_| !has_former_defaults);
         rows_of(&configured.iter().map(|export| meant(export).unwrap_or_else(|| export.clone())).collect::<Vec<_>>())
     }
 
@@ -315,14 +313,14 @@ impl Exports {
     ///
     /// # Errors
     /// See [`to_serve`]. Nothing is changed.
-    pub fn set_configured(&self, configured: &[ExportSettings]) -> Result<(), ConfigError> {
+    pub async fn set_configured(&self, configured: &[ExportSettings]) -> Result<(), ConfigError> {
         if self.control.is_some() {
             let rows = self.rows_to_compare(configured);
             self.edits.lock().iter_mut().for_each(|edits| edits.configured = rows.clone());
             self.review_edits();
             return Ok(());
         }
-        let mut configured = to_serve(configured, &self.metadata)?;
+        let mut configured = to_serve(configured, &self.metadata).await?;
         configured.iter_mut().for_each(|export| self.keep_spelling(export));
         *self.configured.lock() = Arc::new(rows_of(&configured));
         Ok(())
@@ -368,16 +366,13 @@ impl Exports {
 
     /// Applies pending changes of the export table.
     fn refresh(&self) {
-        // Read before the table and applied after it, since the finalisation may give exports another policy.
-        let (is_finalised, has_former_defaults, servers) = self.metadata.read(|state| {
-            (state.supports(Feature::ExactOpens), state.has_former_defaults(), state.exports.servers.clone())
-        });
+        let (has_former_defaults, servers) =
+            self.metadata.read(|state| (state.has_former_defaults(), state.exports.servers.clone()));
         self.network.id_map().assume_any(has_former_defaults);
         let has_new_servers = std::mem::replace(&mut *self.servers.lock(), servers.clone()) != servers;
         if let Some(rows) = self.pending_table().or_else(|| has_new_servers.then(|| self.rows())) {
             self.apply(rows, &servers);
         }
-        self.network.set_finalised(is_finalised);
     }
 
     fn apply(&self, rows: Rows, servers: &Servers) {
@@ -570,15 +565,18 @@ impl Exports {
     }
 }
 
-/// What a standalone node serves for its configured exports. They get today's defaults once its upgrade is finalised.
+/// What a standalone node serves for its configured exports.
 ///
 /// # Errors
 /// Some do not state their access. The message has each of them.
-pub fn to_serve(configured: &[ExportSettings], metadata: &MetadataStore) -> Result<Vec<ExportSettings>, ConfigError> {
-    match metadata.read(|state| state.supports(Feature::SafeDefaults)) {
-        true => forebay_config::all_with_defaults(configured),
-        false => Ok(configured.to_vec()),
-    }
+pub async fn to_serve(
+    configured: &[ExportSettings],
+    metadata: &MetadataStore,
+) -> Result<Vec<ExportSettings>, ConfigError> {
+    let meant = metadata
+        .read(|state| forebay_config::all_meant(configured, |export| earlier_releases::meaning(export, state)))?;
+    earlier_releases::forget_stated(configured, metadata).await;
+    Ok(meant)
 }
 
 fn rows_of(configured: &[ExportSettings]) -> Rows {

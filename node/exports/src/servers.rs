@@ -6,10 +6,7 @@ use std::{
 };
 
 use forebay_config::{ExportSettings, Server, SourceConfig};
-use forebay_meta::{
-    Command, State,
-    state::{Feature, Servers},
-};
+use forebay_meta::{Command, State, state::Servers};
 use forebay_server::files::export::authority;
 use futures_util::future::join_all;
 
@@ -28,9 +25,7 @@ pub(super) async fn run(exports: &Exports) {
     let (mut last, mut retry) = (None::<(BTreeSet<String>, Instant)>, RETRY_INTERVAL);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        if !exports.metadata.group().status().leads
-            || !exports.metadata.read(|state| state.supports(Feature::SafeDefaults))
-        {
+        if !exports.metadata.group().status().leads {
             last = None;
             continue;
         }

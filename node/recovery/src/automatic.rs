@@ -31,7 +31,7 @@ impl Recovery {
 
         let origin = self.newest_state(survey).await?;
         self.check_token(&origin.facts)?;
-        ensure!(!origin.machines.is_empty(), "the cluster's upgrade is not finalised");
+        ensure!(!origin.machines.is_empty(), "the state is from before release 0.2.0, and names no machines");
         let name = |(node, name): (&NodeId, &Option<String>)| {
             name.clone().with_context(|| format!("node {} is not an instance of the group", node.0))
         };

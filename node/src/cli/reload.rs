@@ -28,7 +28,7 @@ pub(super) async fn reload(options: &Options, running: &Settings, services: &Ser
         tracing::warn!(settings = changed.join(", "), "these changes take effect only after a restart");
     }
     if let Some(exports) = services.exports.as_ref().filter(|_| running.cluster.is_none() == settings.cluster.is_none())
-        && let Err(error) = exports.set_configured(&settings.exports)
+        && let Err(error) = exports.set_configured(&settings.exports).await
     {
         return reject(&error);
     }

@@ -1,7 +1,6 @@
 //! Holes: chunks of zeros that take no memory, and one block of a store. Readers get them like any other chunk.
 //!
-//! In memory a hole is a reference to the one buffer of zeros. Records and offers describe it as a part without blocks, for
-//! which release 0.3.0 finds no use.
+//! In memory a hole is a reference to the one buffer of zeros. Records and offers describe it as a part without blocks.
 
 use std::sync::LazyLock;
 

@@ -45,7 +45,7 @@ fn name(number: usize) -> String {
     format!("file{number}")
 }
 
-pub fn options(farm: &Farm, node: usize, owner: &str) -> SessionOptions {
+fn options(farm: &Farm, node: usize, owner: &str) -> SessionOptions {
     SessionOptions { is_called: true, ..SessionOptions::new(farm.nfs(node), owner, 0, 0) }
 }
 

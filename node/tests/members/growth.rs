@@ -109,7 +109,7 @@ async fn cluster_from_a_backup_of_the_first_release_starts_at_the_base_version()
     restore(&farm).await;
     (0..3).for_each(|node| farm.start(node));
     farm.wait_for_ring();
-    assert!(forebay(&farm, 1, &["upgrade", "status"]).1.starts_with("cluster version 4"));
+    assert!(forebay(&farm, 1, &["upgrade", "status"]).1.starts_with("cluster version 5"));
     assert!(forebay(&farm, 1, &["upgrade", "finalize"]).0);
     assert!(farm.export(1, &["set", "/tree", "budget_scope=cluster"]).0);
 }

@@ -34,4 +34,3 @@ mod stall;
 mod standalone;
 mod state;
 mod traces;
-mod upgrade;

@@ -101,10 +101,9 @@ async fn restored_cluster_notifies_hosts_and_waits_for_their_reclaims() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn held_locks_outlast_an_upgrade_from_the_previous_release_and_its_finalisation() {
-    let mut farm = Farm::new(3);
-    farm.is_plain = true;
-    farm.program = Some(std::env::var_os("FOREBAY_PREVIOUS").expect("run make test-long ONLY=upgrade"));
+async fn held_locks_outlast_an_upgrade_from_the_previous_release_and_a_rollback() {
+    let (mut farm, previous) = (Farm::new(3), Some(crate::farm::previous_release()));
+    farm.program = previous.clone();
     std::fs::write(farm.home.path().join("tree/file"), "content").unwrap();
     (0..3).for_each(|node| farm.start(node));
     farm.wait_for_ring();
@@ -113,11 +112,12 @@ async fn held_locks_outlast_an_upgrade_from_the_previous_release_and_its_finalis
     assert_eq!(lock(&holder).await, Granted);
     let opened = stateid(&done(&four, ops::at_then("/tree", [ops::open("o", "file", open::ACCESS_BOTH, 0)])).await);
     done(&four, ops::at_then("/tree/file", [ops::lock(opened, "p", LockType::Write, 20, 5)])).await;
-    farm.program = None;
-    for node in (0..3).map(Some).chain([None]) {
-        if let Some(node) = node {
+    let steps = [None, previous, None].into_iter().flat_map(|program| (0..3).map(move |node| (node, program.clone())));
+    for step in steps.map(Some).chain([None]) {
+        if let Some((node, program)) = step.clone() {
             assert!(farm.nodes[node].take().unwrap().terminate().success());
-            farm.start_with(node, &["--balancer=none".into()]);
+            farm.program = program;
+            farm.start(node);
             farm.wait_for_ring();
             farm.wait_for_voters();
         } else {
@@ -128,11 +128,17 @@ async fn held_locks_outlast_an_upgrade_from_the_previous_release_and_its_finalis
         four = forebay_client::Session::resume(&options, four.clientid, four.sequence + 1).await.unwrap();
         for asked in 0..3 {
             other.reconnect(farm.nfs(asked)).await;
-            assert_eq!([lock(&other).await, other.test(20..21, false).await.status], [Denied; 2], "after {node:?}");
+            assert_eq!([lock(&other).await, other.test(20..21, false).await.status], [Denied; 2], "after {step:?}");
         }
+        let options = forebay_client::SessionOptions::new(farm.source_address(), "workstation", 0, 0);
+        let workstation = forebay_client::Session::open(&options).await.unwrap();
+        for byte in [0, 20] {
+            let test = ops::at_then("/tree/file", [ops::lockt("p", LockType::Read, byte, 1)]);
+            assert_eq!(status(&workstation, test).await, Status::Denied, "byte {byte} at the source after {step:?}");
+        }
+        holder.reconnect(farm.nfs(2)).await;
+        assert_eq!(holder.write().await, nfs3::Status::Ok, "after {step:?}");
     }
-    holder.reconnect(farm.nfs(0)).await;
-    assert_eq!(holder.write().await, nfs3::Status::Ok);
     holder.unlock(0..10).await;
     assert_eq!(lock(&other).await, Granted);
 }

@@ -141,7 +141,6 @@ fn run(farm: &Farm, arguments: &[&str]) -> std::process::Output {
 /// Three nodes that have cached all files, and have then stopped in order.
 fn warm_and_stop(program: Option<std::ffi::OsString>) -> Farm {
     let mut farm = Farm::new(3);
-    farm.is_plain = program.is_some();
     farm.program = program;
     (0..60).for_each(|file| std::fs::write(farm.home.path().join(format!("tree/{file}")), [file; 4_096]).unwrap());
     start_with_stores(&mut farm);
@@ -171,11 +170,10 @@ fn stores_keep_their_stripes_when_all_nodes_get_new_ids() {
 
 #[test]
 fn stopped_cluster_keeps_its_cache_through_an_upgrade_from_the_previous_release() {
-    let mut farm = warm_and_stop(Some(std::env::var_os("FOREBAY_PREVIOUS").expect("run make test-long ONLY=upgrade")));
+    let mut farm = warm_and_stop(Some(crate::farm::previous_release()));
     start_with_stores(&mut farm);
     assert_cached(&farm);
     farm.wait("the finalisation", || run(&farm, &["upgrade", "finalize"]).status.success());
-    farm.wait("the record", || (0..3).any(|node| farm.log(node).contains("recorded the place for claims")));
     assert_cached(&farm);
     farm.drain(&[0, 1, 2]);
     assert_stripes_survive_new_ids(farm);

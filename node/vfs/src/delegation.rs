@@ -76,11 +76,14 @@ pub struct DelegationRecord {
     pub number: u64,
     /// Opaque data from which a home node can rebuild and recall the delegation.
     pub what: Bytes,
-    /// It is a write delegation of release 0.3.0, so the holder may have data that the source lacks.
-    pub is_to_write: bool,
+    pub reserved: Reserved<bool>,
     /// The delegation was revoked, and the holder may not know that yet.
     pub is_revoked: bool,
 }
+
+/// A field without meaning, which keeps the positions of the others in messages between releases.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reserved<T>(T);
 
 /// The end of a delegation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -141,11 +144,6 @@ pub trait DelegationHost: Send + Sync {
     fn sees_to(&self, record: &DelegationRecord) -> RecallStatus;
 
     fn whereabouts(&self, client: u64) -> ClientLocation;
-
-    /// The clients' lease time. The holder of a write delegation has that long to reach another node after a failover.
-    fn lease_ms(&self) -> u64 {
-        0
-    }
 
     /// Whether any client that may hold delegations has no home node.
     fn are_strays(&self) -> bool;

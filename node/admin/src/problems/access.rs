@@ -45,24 +45,32 @@ pub(super) fn add(admin: &Admin, findings: &mut Vec<Finding>) {
 }
 
 fn add_assumptions(admin: &Admin, findings: &mut Vec<Finding>) {
-    let choices = admin.server.plane.read(|state| state.exports.choices.clone());
-    for export in choices.assumed_exports.iter().take(SHOWN) {
-        let why = format!("{export} has the access that release 0.3.0 assumed, and no operator has chosen it");
-        let advice = "`forebay export list` shows it. Narrow or confirm it with `forebay export set`, as with `secure` or `insecure`.";
+    for export in admin.exports.iter().flat_map(|exports| exports.assumed()).take(SHOWN) {
+        let why = format!("{export} has options that releases before 0.4.0 assumed, and no operator has chosen them");
+        let advice = match admin.cluster {
+            Some(_) => {
+                "`forebay export list` shows them. Narrow or confirm them with `forebay export set`, as with `secure` or `insecure`."
+            }
+            None => {
+                "`forebay export list` shows them. State the clients, `ro` or `rw`, `secure` or `insecure`, follow_clients=, \
+                     policy=, serve_stale= and locks= in the export's line, and reload the node."
+            }
+        };
         add_finding(findings, Severity::Warning, "assumed-access", why, advice);
     }
+    let has_former_defaults = admin.server.plane.read(forebay_meta::State::has_former_defaults);
     let stated = &admin.stated;
     for (is_stated, assumed, alternative) in [
         (
-            stated.has_persistent_disks.is_some(),
+            stated.has_persistent_disks.is_some() || admin.cluster.is_none(),
             "--persistent-disks false",
             "true if its data directory survives a reboot",
         ),
         (stated.has_balancer.is_some(), "--balancer any", "none if clients mount the nodes' own addresses"),
         (stated.id_domain.is_some(), "--id-domain any", "the domain of your users"),
     ] {
-        if choices.has_assumed_settings && !is_stated {
-            let why = format!("this node keeps {assumed}, which release 0.3.0 assumed");
+        if has_former_defaults && !is_stated {
+            let why = format!("this node keeps {assumed}, which releases before 0.4.0 assumed");
             add_finding(
                 findings,
                 Severity::Warning,

@@ -5,7 +5,6 @@
 //! harmless, because the content of a chunk key never changes.
 
 mod copies;
-mod previous_release;
 #[cfg(test)]
 mod tests;
 
@@ -31,7 +30,6 @@ use metrics::{Counter, counter};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use self::previous_release::RamOffer;
 use super::{
     layout::{CrossZoneMeter, Layout, place_of},
     pace::Pace,
@@ -191,13 +189,9 @@ impl Transfers {
     }
 
     /// The handlers to register, with which other nodes search this one's cache and offer it chunks.
-    pub fn handlers(self: &Arc<Self>) -> [(Topic, Arc<dyn Handler>); 3] {
+    pub fn handlers(self: &Arc<Self>) -> [(Topic, Arc<dyn Handler>); 2] {
         let holdings = rpc::handler::<Holdings, _>(Arc::new(HoldingsService(self.cache.clone())));
-        [
-            (Holdings::TOPIC, holdings),
-            (Offer::TOPIC, rpc::handler::<Offer, _>(self.clone())),
-            (RamOffer::TOPIC, rpc::handler::<RamOffer, _>(self.clone())),
-        ]
+        [(Holdings::TOPIC, holdings), (Offer::TOPIC, rpc::handler::<Offer, _>(self.clone()))]
     }
 
     /// `None` unless this node is leaving or is moving its data out.
@@ -304,9 +298,6 @@ impl Transfers {
             loop {
                 let began = Instant::now();
                 let outcome = rpc::call(&**self.coherence.control(), to, &offer).await;
-                if let Ok(Some(Acceptance { taken_bytes: 0, .. })) = outcome {
-                    self.repeat_ram_offer(to, &offer.0).await;
-                }
                 let is_final = matches!(outcome, Ok(Some(_)));
                 // A node that lets the offer time out would hold up the others again.
                 match pauses.next().filter(|_| !is_final && began.elapsed() < Offer::TIMEOUT) {

@@ -545,7 +545,7 @@ impl DirectoryCache {
             }
             let current =
                 is_granted || self.attributes.observe(dir, &mut state, (&page.directory, stamp), &page.directory_from);
-            // A node of 0.3.0 may have passed on another user's listing.
+            // A page that the directory's owner has cached may be another user's.
             let is_complete = current && page.fresh && state.changing == 0 && state.version.is_stable();
             if is_complete && self.context.policy().lookupcache == LookupCache::All {
                 state.add_listed_page(digest(&ctx.user), cookie, &page);

@@ -19,7 +19,7 @@ use std::{
 
 use forebay_meta::{
     Command, MetadataStore,
-    state::{self, AgeReading, Feature, JournalChange, MARKS_MAX, Reply},
+    state::{self, AgeReading, JournalChange, MARKS_MAX, Reply},
 };
 use forebay_vfs::{FileAttributes, Time, shared_calls::SharedCalls};
 use parking_lot::Mutex;
@@ -172,9 +172,9 @@ impl Journal {
         }
     }
 
-    /// Whether the cluster's version allows journals.
+    /// Whether the node keeps journals.
     pub(crate) fn is_enabled(&self) -> bool {
-        self.all.as_ref().is_some_and(|all| all.store.read(|state| state.supports(Feature::Journals)))
+        self.all.is_some()
     }
 
     /// Reads the journal in this node's replica.
@@ -327,7 +327,7 @@ impl Journal {
 
     /// Voids all periods, and returns whether that is certain.
     pub(crate) async fn close(&self) -> bool {
-        let Some(all) = self.all.as_ref().filter(|_| self.is_enabled()) else { return true };
+        let Some(all) = &self.all else { return true };
         // A period may just have begun at another node.
         if all.confirm().await && !self.is_open() {
             return true;

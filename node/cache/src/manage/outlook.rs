@@ -53,7 +53,7 @@ impl Gaps {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Outlook {
-    /// Otherwise the export has no `serve_stale`, or an upgrade is not finalised, and the other fields are empty.
+    /// Otherwise the export has no `serve_stale`, and the other fields are empty.
     pub keeps_names: bool,
     /// The time until the oldest names may no longer be served.
     pub seconds: Option<u64>,

@@ -34,7 +34,7 @@ pub(super) enum JoinRequest {
         founder: InstanceId,
         round: u64,
     },
-    /// Is refused with [`FINALISED`], upon which release 0.3.0 sends `JoinAs`.
+    /// Only releases before 0.4.0 send this, and are refused.
     Join {
         key: Vec<u8>,
         description: NodeDescription,
@@ -68,9 +68,6 @@ pub struct Sighting {
     /// The voters that it needs a majority of. None, if it has not received a configuration yet.
     pub voters: BTreeSet<u64>,
 }
-
-/// The start of the reason with which a node of too old a release is refused.
-pub(super) const FINALISED: &str = "the cluster's upgrade is finalised";
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct ReplyEnvelope {

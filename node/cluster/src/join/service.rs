@@ -29,7 +29,7 @@ use super::{
     files::{Membership, MembershipFiles},
     inquiry::InquiryKey,
     load_authority,
-    messages::{FINALISED, JoinEnvelope, JoinReply, JoinRequest, MESSAGE_MAX, ReplyEnvelope},
+    messages::{JoinEnvelope, JoinReply, JoinRequest, MESSAGE_MAX, ReplyEnvelope},
     whereabouts::Whereabouts,
 };
 use crate::{
@@ -253,7 +253,7 @@ impl JoinHandler for JoinService {
 }
 
 fn too_old(version: u32) -> JoinReply {
-    JoinReply::Deferred(format!("{FINALISED} at version {version}: install a newer release on this node"))
+    JoinReply::Deferred(format!("the cluster needs version {version}: install a newer release on this node"))
 }
 
 #[cfg(test)]

@@ -28,7 +28,6 @@ use std::{
     sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
-pub use version::version_of_peer;
 
 use forebay_meta::state::NodeId;
 use forebay_telemetry::panics::permanent;

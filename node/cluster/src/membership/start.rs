@@ -12,7 +12,7 @@ use std::{
 
 use forebay_meta::{
     Command, MetadataStore, Reply,
-    state::{Bytes as Stored, Identity, LATEST_VERSION, NodeDescription, NodeId},
+    state::{Bytes as Stored, Feature, Identity, LATEST_VERSION, NodeDescription, NodeId},
 };
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -213,15 +213,21 @@ impl Cluster {
         cluster.run_for_leases(vitals.probe_peers(ThisNode::clone(&cluster), peers.clone()));
         cluster.run_for_leases(node.clone().run_heartbeats(lease, serving));
         cluster.run(node.refresh_view(view, peers));
-        if let Err(error) = cluster.reach_base_version().await {
-            cluster.close().await;
-            return Err(error);
-        }
-        if cluster.plane.read(|state| state.nodes.machines().get(&me) != Some(&machine)) {
-            propose(&cluster.plane, Command::SetMachine { node: me, name: machine }).await;
+        let recording = record_machine(cluster.plane.clone(), me, machine);
+        // The caller migrates the store of an earlier release.
+        if cluster.plane.read(|state| state.supports(Feature::Base)) {
+            recording.await
+        } else {
+            cluster.run(recording)
         }
         tracing::info!(cluster = cluster.name, node = me.0, epoch, "joined the cluster");
         Ok(cluster)
+    }
+}
+
+async fn record_machine(metadata: MetadataStore, node: NodeId, name: Option<String>) {
+    if metadata.read(|state| state.nodes.machines().get(&node) != Some(&name)) {
+        propose(&metadata, Command::SetMachine { node, name }).await;
     }
 }
 

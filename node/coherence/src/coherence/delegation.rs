@@ -9,7 +9,6 @@
 
 mod handover;
 mod messages;
-mod previous_release;
 mod protocol;
 mod returns;
 mod table;

@@ -105,11 +105,6 @@ impl ClientRules {
         self.0.iter().all(|rule| rule.access.is_writable.is_some())
     }
 
-    /// Whether each rule says `secure` or `insecure`.
-    pub(crate) fn states_ports(&self) -> bool {
-        self.0.iter().all(|rule| rule.access.is_secure.is_some())
-    }
-
     /// These rules, with these values where they state none.
     pub(crate) fn or(&self, is_writable: bool, is_secure: bool) -> Self {
         let fallback = Access { is_writable: Some(is_writable), is_secure: Some(is_secure), ..Access::default() };

@@ -13,7 +13,7 @@ fn run(exports: &str, fstab: &str, rootdir: &str) -> Result<Imported, String> {
 fn settings(exports: &str, fstab: &str, rootdir: &str) -> Settings {
     let options: Options = crate::file::parse(&run(exports, fstab, rootdir).unwrap().configuration).unwrap();
     let settings = Settings::resolve(Options { keytab: Some("/k".into()), ..options }).unwrap();
-    Settings { exports: crate::all_with_defaults(&settings.exports).unwrap(), ..settings }
+    Settings { exports: crate::all_meant(&settings.exports, crate::ExportSettings::with_defaults).unwrap(), ..settings }
 }
 
 fn lines(exports: &str, fstab: &str) -> Vec<String> {

@@ -37,18 +37,13 @@ const SPARE_OWNERS: usize = 3;
 const FENCES_MAX: usize = 8;
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What identifies an NFSv4 client at a server, beside the cluster and the node: the server for a shared connection, and
-/// the export for one of its own.
+/// The server, as it appears in client owners.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Scope(String);
 
 impl Scope {
     pub(crate) fn of_server(server: &Server) -> Self {
         Self(format!("{}:{}", server.host, server.port.unwrap_or(NFS_PORT)))
-    }
-
-    pub(crate) fn of_export(name: &str, url: &str) -> Self {
-        Self(format!("{name} {url}"))
     }
 }
 
@@ -220,20 +215,14 @@ impl Connections {
         replies
     }
 
-    /// The cluster's lock client at the server of `export`, or one that only `is_trial` uses. `None` if it can have none.
-    pub(crate) fn lock_server(
-        &self,
-        export: &ExportSettings,
-        counters: Arc<SourceCounters>,
-        is_trial: bool,
-    ) -> Option<Nfs4LockServer> {
+    /// The cluster's lock client at the server of `export`. `None` if it can have none.
+    pub(crate) fn lock_server(&self, export: &ExportSettings, counters: Arc<SourceCounters>) -> Option<Nfs4LockServer> {
         let (name, server) = lock_server_name(export).zip(export.source.server())?;
-        let trial = if is_trial { format!(" trial {}", uuid::Uuid::new_v4()) } else { String::new() };
         let place = match &self.client.metadata {
             Some(metadata) => metadata.read(super::restart::recorded_lock_owner),
             None => self.client.succession.as_ref().map(|it| it.place.locks.clone()).unwrap_or_default(),
         };
-        let owner = format!("forebay {}{place} locks {name}{trial}", self.client.cluster);
+        let owner = format!("forebay {}{place} locks {name}", self.client.cluster);
         let options =
             Nfs4Options { encrypts: self.tls(&export.remote)?, ..nfs4_options(server, &export.remote, owner) };
         Some(Nfs4LockServer::new(options, counters))
@@ -250,17 +239,16 @@ impl Connections {
         export_list(Nfs3Options { encrypts, ..nfs3_options(server, options) }).await
     }
 
-    /// Destroys the sessions that `node`, or else a standalone node's predecessor, has at a server within `scope`.
+    /// Destroys the sessions that `node`, or else a standalone node's predecessor, has at a server.
     /// Concurrent callers share the work.
     pub(super) async fn fence(
         &self,
         server: &Server,
-        scope: Scope,
         options: &RemoteSettings,
         node: Option<NodeId>,
         counters: &Arc<SourceCounters>,
     ) -> Result<(), SourceError> {
-        let requested = Instant::now();
+        let (scope, requested) = (Scope::of_server(server), Instant::now());
         let fenced = {
             let mut all = self.fenced.lock();
             all.retain(|_, fenced| Arc::strong_count(fenced) > 1);
@@ -272,7 +260,7 @@ impl Connections {
         }
         let permits = {
             let mut all = self.fencing.lock();
-            all.entry(Scope::of_server(server)).or_insert_with(|| Arc::new(Semaphore::new(FENCES_MAX))).clone()
+            all.entry(scope.clone()).or_insert_with(|| Arc::new(Semaphore::new(FENCES_MAX))).clone()
         };
         let _permit = permits.acquire().await;
         let own = self.nfs4.lock().iter().filter(|entry| entry.key.scope == scope).count().max(1);
@@ -286,10 +274,9 @@ impl Connections {
         let options = Nfs4Options { encrypts, ..nfs4_options(server, options, String::new()) };
         let used = self.client.metadata.as_ref().zip(node);
         let used = used.map(|(metadata, node)| metadata.read(|state| self.failures.heads(state, node, &owners)));
-        // Only nodes that have started before cluster version 2 have a session for each export.
-        match (sole, used.filter(|used| !used.is_empty() || scope != Scope::of_server(server))) {
+        match (sole, used.filter(|used| !used.is_empty())) {
             (Some(connection), _) => connection.fence(options, &owners, counters).await?,
-            // A node without a record has had no session, or has opened it before cluster version 4.
+            // A node without a record has had no session, or the server has one address.
             (None, used) => fence(options, &owners, counters, used.as_deref()).await?,
         }
         *last = Some(began);

@@ -43,7 +43,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::{
     backends::Backends,
     cache,
-    connections::{ClientIdentity, Connections, Scope, connection_options, lock_server_name},
+    connections::{ClientIdentity, Connections, connection_options, lock_server_name},
     metadata_pool,
     restart::Succession,
     root_check::RootCheck,
@@ -179,7 +179,10 @@ impl NetworkSource {
     }
 
     /// Applies the options that need neither a new connection nor a new budget.
-    fn apply(&self, options: &RemoteSettings) {
+    fn apply(&self, export: &ExportSettings) {
+        let options = &export.remote;
+        self.crossing.is_refused.store(export.is_one_volume, Ordering::Relaxed);
+        self.crossing.is_followed.store(export.follows_clients != Some(false), Ordering::Relaxed);
         *self.outage.limit.write() = options.fail_after;
         self.cached.set_prefetching(options.is_prefetching);
         self.cached.set_fetching_written(options.fetches_written);
@@ -246,8 +249,6 @@ pub struct RemoteSources {
     store_error: Option<String>,
     chunks: Option<Arc<ChunkService>>,
     sources: RwLock<Vec<Arc<NetworkSource>>>,
-    /// Whether the upgrade from release 0.3.0 is finalised.
-    is_finalised: AtomicBool,
     /// Tasks that close replaced or removed sources once their calls have ended.
     retiring: TaskTracker,
     stop: CancellationToken,
@@ -264,7 +265,6 @@ impl RemoteSources {
             caches: cache.map(|cache| NodeCaches::new(cache, journals)),
             store_error,
             sources: RwLock::default(),
-            is_finalised: AtomicBool::new(true),
             retiring: TaskTracker::new(),
             stop: CancellationToken::new(),
         }
@@ -349,8 +349,7 @@ impl RemoteSources {
             authority: authority(&export.url),
             added: Instant::now(),
         });
-        source.apply(options);
-        self.set_following(&source);
+        source.apply(export);
         self.locate(&source);
         if !is_derived {
             let checking = source.root_check.clone().run(Arc::downgrade(&source.metered));
@@ -373,8 +372,7 @@ impl RemoteSources {
         let now = &export.remote;
         let before = std::mem::replace(&mut *source.route.settings.lock(), export.clone()).remote;
         source.cached.reconfigure(self.cached_options(now));
-        source.apply(now);
-        self.set_following(&source);
+        source.apply(export);
         if before.quota != now.quota {
             cache.set_quota(export_number(&export.name), now.quota);
         }
@@ -421,32 +419,11 @@ impl RemoteSources {
 
     fn cached_options(&self, options: &RemoteSettings) -> CachedOptions {
         let share = self.pool.1.load(Ordering::Relaxed);
-        let is_finalised = self.is_finalised.load(Ordering::Relaxed);
-        let policy = if is_finalised { options.cached.policy } else { options.policy_before_finalising() };
-        CachedOptions { metadata_bytes: options.metadata.unwrap_or(share), policy, ..options.cached }
+        CachedOptions { metadata_bytes: options.metadata.unwrap_or(share), ..options.cached }
     }
 
     fn reconfigure(&self, source: &NetworkSource) {
         source.cached.reconfigure(self.cached_options(&source.route.settings.lock().remote));
-    }
-
-    fn set_following(&self, source: &NetworkSource) {
-        let settings = source.route.settings.lock();
-        let is_followed = settings.follows_clients != Some(false) && self.is_finalised.load(Ordering::Relaxed);
-        source.crossing.is_refused.store(settings.is_one_volume, Ordering::Relaxed);
-        source.crossing.is_followed.store(is_followed, Ordering::Relaxed);
-    }
-
-    /// Declares whether the upgrade from release 0.3.0 is finalised, and gives each export the behaviour that follows.
-    pub(crate) fn set_finalised(&self, is_finalised: bool) {
-        if self.is_finalised.swap(is_finalised, Ordering::Relaxed) != is_finalised {
-            for source in self.sources() {
-                self.reconfigure(&source);
-                self.set_following(&source);
-                // A node of 0.3.0 may have passed on another user's.
-                source.cached.drop_listings();
-            }
-        }
     }
 
     /// Adjusts the metadata limit of the exports without `metadata=` to their use.
@@ -540,16 +517,7 @@ impl RemoteSources {
         let is_at = |source: &Arc<NetworkSource>| lock_server_name(&source.settings()).is_some_and(|it| it == name);
         // The writes of all its exports share the lock client's sessions.
         let source = self.sources().into_iter().filter(is_at).min_by_key(|it| !it.configured().remote.encrypted)?;
-        Some(Arc::new(self.connections.lock_server(&source.settings(), source.counters.clone(), false)?))
-    }
-
-    /// Tries whether an export's server can hold the cluster's locks.
-    ///
-    /// # Errors
-    /// Why it cannot.
-    pub async fn try_locks(&self, export: &ExportSettings) -> Result<(), String> {
-        let server = self.connections.lock_server(export, Arc::new(SourceCounters::new("")), true);
-        server.ok_or(super::connections::NO_LOCK_CLIENT)?.try_takeover().await
+        Some(Arc::new(self.connections.lock_server(&source.settings(), source.counters.clone())?))
     }
 
     /// The service that provides chunks to peers.
@@ -637,15 +605,7 @@ impl RemoteSources {
         }
         let SourceConfig::Nfs4(server) = source.route.address.lock().clone() else { return Ok(()) };
         let options = source.route.settings.lock().remote.clone();
-        let fence = |scope| self.connections.fence(&server, scope, &options, node, &source.counters);
-        // Only a process that has started at cluster version 1 has a session for each export.
-        let member = self.connections.client.metadata.as_ref().zip(node);
-        let is_recent = member.is_some_and(|(metadata, node)| !metadata.read(|state| state.predates_upgrade(node)));
-        let own_session = async {
-            if source.is_derived || is_recent { Ok(()) } else { fence(Scope::of_export(export, &source.url)).await }
-        };
-        let (shared, own) = tokio::join!(fence(Scope::of_server(&server)), own_session);
-        if own == Err(SourceError::Unavailable) { own } else { shared.and(own) }
+        self.connections.fence(&server, &options, node, &source.counters).await
     }
 }
 

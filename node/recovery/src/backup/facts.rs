@@ -7,7 +7,7 @@ use forebay_cluster::join::inquiry::InquiryKey;
 use forebay_meta::{
     State,
     backup::{StoreRestoreError, facts_of},
-    state::{Feature, RecoveryRecord},
+    state::RecoveryRecord,
 };
 use forebay_proto::limits::IO_MAX;
 use serde::{Deserialize, Serialize};
@@ -53,7 +53,7 @@ impl Facts {
     }
 
     pub(crate) fn record_of(state: &State) -> Option<RecoveryRecord> {
-        state.supports(Feature::Base).then(|| state.exports.recovery.clone())
+        state.has_recovery_record().then(|| state.exports.recovery.clone())
     }
 
     pub(crate) fn of_chunks(next: impl FnMut() -> io::Result<Option<Bytes>>) -> Result<Self, StoreRestoreError> {

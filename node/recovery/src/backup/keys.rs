@@ -33,8 +33,7 @@ impl Keys {
 
     /// Whether the key may encrypt the backups of this state.
     pub fn may_write(&self, state: &State) -> bool {
-        matches!(self, Self::Stated(_))
-            || state.supports(Feature::SafeDefaults) && !state.exports.choices.has_stated_key
+        matches!(self, Self::Stated(_)) || state.supports(Feature::Base) && !state.exports.choices.has_stated_key
     }
 
     /// The key of the current join token, which a member has in its `replica`. It also opens backups under the configured one.

@@ -6,7 +6,7 @@ use forebay_cluster::codec::{decode, encode};
 use forebay_proto::nfs4::{ClientId, Stateid};
 use forebay_vfs::{
     Credentials, SourceHandle,
-    delegation::{DelegationRecord, DelegationRegistry, DelegationReturn, Registration},
+    delegation::{DelegationRecord, DelegationRegistry, DelegationReturn, Registration, Reserved},
 };
 use futures_util::StreamExt as _;
 use serde::{Deserialize, Serialize};
@@ -34,8 +34,8 @@ struct Payload {
     handle: SourceHandle,
     user: Credentials,
     change: u64,
-    /// What release 0.3.0 records about write delegations. It is not used.
-    write: (Option<(u64, bool)>, [bool; 2]),
+    reserved: Reserved<Option<(u64, bool)>>,
+    reserved_flags: Reserved<[bool; 2]>,
 }
 
 /// Registers a delegation that is in this node's table but was not sent to the client yet. Returns since when the file
@@ -50,7 +50,8 @@ pub async fn register(registry: &dyn DelegationRegistry, files: &StateTable, inf
         handle: node.file.handle(),
         user: user.clone(),
         change: *change,
-        write: Default::default(),
+        reserved: Reserved::default(),
+        reserved_flags: Reserved::default(),
     };
     let payload = encode(&payload);
     if payload.len() > RECORD_MAX {
@@ -82,14 +83,14 @@ pub async fn adopt(
     let claimed = registry.claim(client.0).await;
     let results = claimed.kept.into_iter().map(|record| async move {
         let Payload { other, seqid, fsid, handle, user, change, .. } = decode(&record.what, RECORD_MAX)?;
-        let DelegationRecord { file, number, is_to_write: is_write, .. } = record;
+        let DelegationRecord { file, number, .. } = record;
         let node = if record.is_revoked { None } else { namespace.file_of_client(fsid, &handle, &user).await.ok() };
         let Some(node) = node else {
             registry.returned(DelegationReturn { file, client: client.0, number, is_revoked: false });
             return None;
         };
         let (key, stateid, kept_as) = (node.key(), Stateid { seqid, other }, Some((file, number)));
-        files.of(key).adopt_delegation(key, DelegationInfo { client, user, stateid, node, change, kept_as, is_write });
+        files.of(key).adopt_delegation(key, DelegationInfo { client, user, stateid, node, change, kept_as });
         Some(())
     });
     let results = futures_util::stream::iter(results).buffer_unordered(CONCURRENCY);

@@ -133,12 +133,6 @@ impl Hosts {
         }
     }
 
-    /// The addresses of a host name. `None` if the name service has never answered.
-    pub async fn addresses(self: &Arc<Self>, host: &Name) -> Option<Vec<IpAddr>> {
-        self.settle([0; 4].into(), &[host], || false).await;
-        Some(self.table.read().get(host)?.get(&None)?.addresses.clone())
-    }
-
     /// Has current answers to `names` for a connected client, even if it makes no call.
     pub(crate) fn keep(self: &Arc<Self>, client: IpAddr, names: &[Name]) {
         let subject_of_all = Some(client.to_canonical());

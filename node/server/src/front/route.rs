@@ -180,7 +180,7 @@ pub(crate) mod tests {
     pub(crate) fn record_client(state: &mut State, clientid: u64, home: Home) {
         let ([owner, principal], verifier) = ([(); 2].map(|()| Bytes(clientid.to_be_bytes().to_vec())), [1; 8]);
         let record = ClientRecord { owner, clientid, verifier, principal, home, sequence: 1, reclaim_until_ms: None };
-        apply(state, Command::RecordClient(record));
+        apply(state, Command::RecordClientAfter { record, known: None });
     }
 
     #[test]

@@ -185,10 +185,6 @@ impl DelegationHost for ServerDelegationHost {
         })
     }
 
-    fn lease_ms(&self) -> u64 {
-        self.0.upgrade().map_or(0, |server| server.lease_ms())
-    }
-
     fn are_strays(&self) -> bool {
         let Some(server) = self.0.upgrade() else { return false };
         let is_delegating = |export: &Arc<Export>| server.delegation_mode(export) != Delegations::Off;
@@ -210,7 +206,7 @@ fn spawn_recall(server: &Arc<Server>, holder: DelegationInfo, mut reason: Recall
     let server = server.clone();
     server.metrics.delegations.recalled.increment(1);
     tokio::spawn(async move {
-        let DelegationInfo { client, user, stateid, node, is_write, .. } = holder;
+        let DelegationInfo { client, user, stateid, node, .. } = holder;
         // The holder registers its local opens during the recall, and goes on reading.
         if reason == RecallReason::Removed && open_pin::retain(&server, &node, &user).await {
             reason = RecallReason::Changed;
@@ -220,7 +216,7 @@ fn spawn_recall(server: &Arc<Server>, holder: DelegationInfo, mut reason: Recall
             return;
         }
         let (key, since, began) = (node.key(), server.now(), Instant::now());
-        let (mut recall, mut needs_whole_lease) = (Recall::new(began), is_write);
+        let (mut recall, mut needs_whole_lease) = (Recall::new(began), false);
         let handle = handle(&server, node).await.unwrap_or_default();
         let is_held_back = || server.clients.lock().shared(client).is_some_and(|holder| holder.is_held_back());
         while server.files.of(key).is_delegated(key, client, &stateid) {
@@ -241,7 +237,7 @@ fn spawn_recall(server: &Arc<Server>, holder: DelegationInfo, mut reason: Recall
                 needs_whole_lease |=
                     server.clients.lock().shared(client).is_some_and(|holder| holder.mark_unreachable(since, is_busy));
             }
-            let is_unconfirmed = !is_write && server.files.of(key).is_unconfirmed(key, client, &stateid);
+            let is_unconfirmed = server.files.of(key).is_unconfirmed(key, client, &stateid);
             let is_removed = reason == RecallReason::Removed;
             match recall.outcome(Situation { lease, needs_whole_lease, is_unconfirmed, is_removed }) {
                 Outcome::Wait => {}
@@ -309,7 +305,7 @@ async fn revalidate_each(server: &Arc<Server>, holders: Vec<DelegationInfo>) {
 }
 
 async fn revalidate(server: &Arc<Server>, holder: DelegationInfo) {
-    let DelegationInfo { user, stateid, node, is_write, .. } = &holder;
+    let DelegationInfo { user, stateid, node, .. } = &holder;
     let exports = server.namespace.tree();
     let export = exports.exports().iter().find(|export| export.id() == node.export.id());
     let key = node.key();
@@ -329,7 +325,7 @@ async fn revalidate(server: &Arc<Server>, holder: DelegationInfo) {
     // A file that has only lost its names can still be opened by the holder, which needs that for its local opens.
     let is_gone = export.is_none() || attrs == Err(SourceError::Stale);
     let is_valid = match attrs {
-        _ if is_gone || *is_write => false,
+        _ if is_gone => false,
         Ok(attrs) if attrs.links == 0 => false,
         _ if !is_kept() || !node.may_delegate(user) => false,
         Ok(attrs) => server.files.of(key).check_unchanged(key, stateid, attrs.change),

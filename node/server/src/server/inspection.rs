@@ -125,8 +125,8 @@ impl Server {
     }
 
     fn visit_state(&self, mut visit: impl FnMut(FileKey, FileLabel, Held)) {
-        for DelegationInfo { node, is_write, client, .. } in self.files.delegated(0, 1) {
-            let held = Held { kind: StateKind::Delegation, client, is_write, range: None };
+        for DelegationInfo { node, client, .. } in self.files.delegated(0, 1) {
+            let held = Held { kind: StateKind::Delegation, client, is_write: false, range: None };
             visit(FileKey::of_digest(node.key().0), FileLabel { fsid: node.fsid, inode: node.inode() }, held);
         }
         let (are_stored, mut labels) = (self.locks().are_stored(), HashMap::new());

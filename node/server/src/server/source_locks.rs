@@ -5,7 +5,7 @@ use std::sync::Arc;
 use forebay_locks::{Failure, SourceLocks, Target};
 use forebay_meta::{
     Command, Reply,
-    state::{self, Feature, FileKey, LockRequest, Range, StateOwner},
+    state::{self, FileKey, LockRequest, Range, StateOwner},
 };
 use forebay_proto::nfs4::Status;
 use forebay_vfs::volume::caching::LockPolicy;
@@ -46,7 +46,7 @@ impl Server {
             Locking::Source => true,
             Locking::Local | Locking::Off => false,
         };
-        (is_wanted && self.plane.read(|state| state.supports(Feature::SourceLocks))).then_some(policy)
+        is_wanted.then_some(policy)
     }
 
     /// The [identity](ExportObject::identity) under which a file's locks conflict.

@@ -62,10 +62,6 @@ impl ClientPrincipal {
     }
 }
 
-/// The low word of a client ID is a counter below this. Release 0.3.0 takes the bits above for leave to grant write
-/// delegations.
-const COUNTER_END: u32 = 1 << 30;
-
 /// The client state that a session's operations use without locking the client table.
 #[derive(Debug)]
 pub struct ClientShared {
@@ -390,7 +386,7 @@ impl Clients {
             return Err(Status::Delay);
         }
         let id = ClientId(u64::from(self.epoch) << 32 | u64::from(self.next));
-        self.next = Some(self.next + 1).filter(|next| *next < COUNTER_END).ok_or(Status::ServerFault)?;
+        self.next = self.next.checked_add(1).ok_or(Status::ServerFault)?;
         // Copy the key, because a slice would keep the request's whole record in memory.
         let owner = Bytes::copy_from_slice(request.owner);
         let shared = ClientShared { may_reclaim: request.may_reclaim, ..ClientShared::new(id, &owner, now) };

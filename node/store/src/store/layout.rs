@@ -23,7 +23,6 @@ pub(crate) const SEGMENT_HEADER_BLOCKS: u32 = 2;
 pub(crate) const RECORD_HEADER: usize = 128;
 /// Bytes of a summary entry.
 pub(crate) const SUMMARY_ENTRY: usize = 64;
-/// Release 0.3.0 cannot send a record without a payload, so a drain after a rollback would not end.
 pub(super) const HOLE_PAYLOAD: &[u8] = &[0];
 /// Maximum keys in one tombstone list, which must fit in one block.
 pub(crate) const TOMBSTONES_MAX: usize = (BLOCK - RECORD_HEADER) / KEY_BYTES;

@@ -40,7 +40,6 @@ async fn warmed_or_received_zeros_take_one_block_and_outlast_laps_and_restarts()
     assert_eq!(parts::read(&cache, &key(1, 1), &(5..9)).await.unwrap().0, zeros[..4]);
 }
 
-/// That is how release 0.3.0 sees the record after a rollback.
 #[tokio::test]
 async fn record_of_a_hole_is_a_part_without_blocks_that_is_not_empty() {
     let device = formatted(&superblock(600, 4));

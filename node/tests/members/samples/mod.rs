@@ -26,6 +26,9 @@ const FILES: [(&str, usize); 2] = [("small", 1000), ("large", (2 << 20) + 1000)]
 const EXPORTS: [(&str, &str); 2] = [("short", "no_root_squash"), ("long", "no_root_squash,filehandles=table")];
 /// Their further options from cluster version 5 on. The source forgets its locks, so the lock that must last is local.
 const OPTIONS_OF_VERSION_5: [&str; 2] = [",locks=local", ",serve_stale=1d"];
+/// Two spellings of the same options.
+const RESPELLINGS: [(&str, &str); 3] =
+    [("delegations=on", "delegations=read"), ("clients=1", "1"), ("(insecure,", "(")];
 const HOLDER: &str = "holder";
 /// What the files hold while a sample is written, and afterwards.
 const STORED: u8 = 0;
@@ -117,7 +120,8 @@ async fn read(session: &Session, handle: &FileHandle, size: usize) -> Vec<u8> {
 impl Sample {
     fn archive(self) -> PathBuf {
         let kind = match (self.nodes, self.formed_by) {
-            (1, _) => "standalone",
+            (1, None) => "standalone",
+            (1, Some(_)) => "unfinalised-standalone",
             (_, None) => "cluster",
             (_, Some(_)) => "unfinalised",
         };
@@ -126,7 +130,7 @@ impl Sample {
 
     /// Earlier releases assume who may use an export.
     fn has_version_5(self) -> bool {
-        !["101499f", "71c7b94", "f027500", "dbca9236", "fa1b36be"].contains(&self.release)
+        !["101499f", "71c7b94", "f027500", "dbca9236", "fa1b36be"].contains(&self.formed_by.unwrap_or(self.release))
     }
 
     fn farm(self) -> Farm {
@@ -161,16 +165,34 @@ impl Sample {
         }
     }
 
+    fn unpack(self, farm: &Farm) -> Manifest {
+        tar(&["-xz"], &self.archive(), farm.home.path());
+        serde_json::from_slice(&std::fs::read(farm.home.path().join("manifest.json")).unwrap()).unwrap()
+    }
+
+    /// Without its source, the sample still finds the pinned file by name, and keeps the lock that it has had there.
+    async fn open_without_source(self) {
+        let mut farm = self.farm();
+        let manifest = self.unpack(&farm);
+        self.start_all(&mut farm, &manifest);
+        let session = farm.client(0, "other").await;
+        let file = super::restore::handle(&session, "/long/large").await;
+        assert_eq!(file.as_bytes()[..], manifest.handles[3]);
+        let test = [ops::putfh(&file), ops::lockt("p", LockType::Write, 0, 10)];
+        assert_eq!(status(&session, test).await, if self.nodes == 1 { Status::Grace } else { Status::Denied });
+    }
+
     async fn open(self) {
+        if self.has_version_5() {
+            self.open_without_source().await;
+        }
         let mut farm = self.farm();
         let _source = Source::start(source_address(&farm), FETCHED).await;
-        tar(&["-xz"], &self.archive(), farm.home.path());
-        let manifest = std::fs::read(farm.home.path().join("manifest.json")).unwrap();
-        let manifest: Manifest = serde_json::from_slice(&manifest).unwrap();
+        let manifest = self.unpack(&farm);
         let handles: Vec<_> = manifest.handles.iter().map(|handle| FileHandle::new(handle.clone()).unwrap()).collect();
         self.start_all(&mut farm, &manifest);
         check_exports(&farm, &manifest);
-        let mut session = self.check_lock(&farm, &handles[1]).await;
+        let session = self.check_lock(&farm, &handles[1]).await;
         // Later builds of 0.1.0 have `RESEEDED_SIZES` too.
         let may_hold_zeros = self.release == "101499f";
         // The source has other bytes under the same attributes, so any READ of it would show.
@@ -180,18 +202,7 @@ impl Sample {
         }
         let pinned = succeed(&farm, 0, &["check", "--files", "/long/large"]);
         assert!(pinned.lines().any(|line| line.starts_with("yes")), "{pinned}");
-        if self.release == "fa1b36be" {
-            assert_eq!(farm.status(0).unwrap().is_finalised, Some(false));
-            if self.nodes == 1 {
-                self.complete_lines(&mut farm);
-                session = self.check_lock(&farm, &handles[1]).await;
-            }
-            self.check_finalisation(&farm, &session, &handles[0]).await;
-            farm.wait("the status", || farm.status(0).is_some_and(|status| status.is_finalised == Some(true)));
-            if self.nodes > 1 {
-                check_assumptions(&farm);
-            }
-        }
+        self.check_migration(&farm, &session, &handles[0]).await;
         self.check_backup(&mut farm, &manifest, &handles).await;
     }
 
@@ -223,52 +234,22 @@ impl Sample {
         holder
     }
 
-    /// A standalone node is not finalised while its lines leave access unstated. Restarts it with lines that do not.
-    fn complete_lines(self, farm: &mut Farm) {
-        let refusal = command(farm, 0, &["upgrade", "finalize"]).output().unwrap();
-        let text = String::from_utf8_lossy(&refusal.stderr);
-        for (name, _) in EXPORTS {
-            let start = format!("/{name}=nfs://{}/data/{name},", source_address(farm));
-            let is_replacement =
-                |line: &str| [&*start, "no_root_squash", "*", "rw", "insecure"].iter().all(|it| line.contains(it));
-            assert!(!refusal.status.success() && text.lines().any(is_replacement), "{refusal:?}");
-        }
-        assert_eq!(farm.status(0).unwrap().is_finalised, Some(false));
-        farm.kill(0);
-        farm.is_plain = false;
-        self.start(farm, 0);
-        farm.is_plain = true;
-        self.wait_until_serving(farm);
-    }
-
-    /// Opens become exact at the finalisation, unless the operator keeps the second.
-    async fn check_finalisation(self, farm: &Farm, session: &Session, file: &FileHandle) {
-        let is_checked = async || {
-            let checks = || farm.metric(0, "forebay_checks_total{export=\"/short\",result=\"repeated\"}");
-            let before = checks();
+    /// Each store is at version 5 now. One from below has kept its meaning, which is a problem until an operator has chosen.
+    async fn check_migration(self, farm: &Farm, session: &Session, file: &FileHandle) {
+        assert!(succeed(farm, 0, &["upgrade", "status"]).starts_with("cluster version 5"));
+        let checks = || farm.metric(0, "forebay_checks_total{export=\"/short\",result=\"repeated\"}");
+        let before = checks();
+        for _ in 0..2 {
             done(session, [ops::putfh(file), ops::open_fh("o", ops::READ, 0)]).await;
-            done(session, [ops::putfh(file), ops::open_fh("o", ops::READ, 0)]).await;
-            checks() > before
-        };
-        assert!(!is_checked().await);
-        assert!(succeed(farm, 0, &["upgrade", "status"]).contains("\n  /short\n"));
-        let (refused, remedy): (&[&str], _) = match self.nodes {
-            1 => (&["upgrade", "finalize", "--one-second"], "follow_clients=off,policy=one-second,serve_stale=60\n"),
-            _ => (&["export", "set", "/short", "policy=one-second"], "`forebay upgrade finalize`"),
-        };
-        let refusal = command(farm, 0, refused).output().unwrap();
-        assert!(!refusal.status.success() && String::from_utf8_lossy(&refusal.stderr).contains(remedy), "{refusal:?}");
-        let keeps_second = self.nodes > 1 && self.formed_by.is_none();
-        let arguments = ["upgrade", "finalize", "--one-second"];
-        assert!(succeed(farm, 0, &arguments[..2 + usize::from(keeps_second)]).contains("\n  /short\n"));
-        if keeps_second {
-            let (_, options) = exports(farm, 0).unwrap().into_iter().find(|(name, _)| name == "/short").unwrap();
-            assert!(options.join(",").contains("policy=one-second,serve_stale=60"), "{options:?}");
-            // The reply to a change waits until it is applied, and so is the finalisation.
-            succeed(farm, 0, &["export", "set", "/long", "slots=9"]);
-            return assert!(!is_checked().await);
         }
-        tokio::time::timeout(forebay_fixtures::HANG_TIMEOUT, async { while !is_checked().await {} }).await.unwrap();
+        assert_eq!(checks() > before, self.has_version_5(), "opens are exact");
+        if self.has_version_5() {
+            assert_eq!(farm.problems(0, "assumed-access") + &farm.problems(0, "assumed-settings"), "");
+        } else {
+            check_assumptions(farm, self.nodes);
+        }
+        succeed(farm, 0, &["upgrade", "finalize"]);
+        farm.wait("the status", || farm.status(0).is_some_and(|status| status.is_finalised == Some(true)));
     }
 
     async fn check_backup(self, farm: &mut Farm, manifest: &Manifest, handles: &[FileHandle]) {
@@ -295,28 +276,32 @@ impl Sample {
     }
 }
 
-/// A finalised cluster states what the release has assumed, which is a problem until an operator has chosen.
-fn check_assumptions(farm: &Farm) {
+fn check_assumptions(farm: &Farm, nodes: usize) {
     let listed = exports(farm, 0).unwrap();
     let stated = |name: &str| {
         let (_, options) = listed.iter().find(|export| export.0 == name).unwrap();
-        ["*", "rw", "follow_clients=off", "insecure"].map(|option| options.iter().any(|it| it == option))
+        ["*", "rw", "follow_clients=off", "insecure", "policy=one-second", "serve_stale=60", "locks=local"]
+            .map(|option| options.iter().any(|it| it == option))
     };
-    assert_eq!(stated("/short"), [true; 4], "{listed:?}");
-    assert_eq!(stated("/limited")[..3], [false, false, true], "{listed:?}");
-    let assumed = || {
-        let problems = farm.problems(0, "assumed-access");
-        ["/short", "/cached"].map(|name| problems.contains(name))
-    };
-    farm.wait("assumed-access", || assumed() == [true, true]);
-    farm.wait("assumed-settings", || farm.problems(0, "assumed-settings").contains("--persistent-disks"));
-    succeed(farm, 0, &["export", "set", "/short", "rw"]);
-    farm.wait("the end of one problem", || assumed() == [false, true]);
+    assert_eq!(stated("/short"), [true; 7], "{listed:?}");
+    let assumed = |problem: &str| ["/short", "/long"].map(|name| farm.problems(0, problem).contains(name));
+    for problem in ["assumed-access", "assumed-local-locks"] {
+        farm.wait(problem, || assumed(problem) == [true, true]);
+    }
+    farm.wait("assumed-settings", || farm.problems(0, "assumed-settings").contains("--id-domain"));
+    if nodes > 1 {
+        assert_eq!(stated("/limited")[..3], [false, false, true], "{listed:?}");
+        succeed(farm, 0, &["export", "set", "/short", "rw"]);
+        farm.wait("the end of one problem", || assumed("assumed-access") == [false, true]);
+    }
 }
 
 fn check_exports(farm: &Farm, manifest: &Manifest) {
     let today = |options: &[String]| -> Vec<_> {
-        options.iter().map(|option| option.replace("delegations=on", "delegations=read")).collect()
+        options
+            .iter()
+            .map(|option| RESPELLINGS.iter().fold(option.clone(), |it, (old, new)| it.replace(old, new)))
+            .collect()
     };
     // A discovery rule has the name of an export that it finds, whose options follow from the rule's.
     let is_given = |(_, options): &&(String, Vec<String>)| !options.contains(&"(discovered)".into());
@@ -332,10 +317,36 @@ fn check_exports(farm: &Farm, manifest: &Manifest) {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unfinalised_cluster_refuses_an_upgrade_from_the_previous_release() {
+    let (sample, previous) = (unfinalised_3764348d::SAMPLE, crate::farm::previous_release());
+    let mut farm = sample.farm();
+    let _source = Source::start(source_address(&farm), FETCHED).await;
+    let manifest = sample.unpack(&farm);
+    farm.program = Some(previous.clone());
+    sample.start_all(&mut farm, &manifest);
+    farm.kill(2);
+    farm.program = None;
+    sample.start(&mut farm, 2);
+    let exit = farm.nodes[2].as_mut().unwrap().wait(forebay_fixtures::HANG_TIMEOUT);
+    assert!(exit.is_some_and(|exit| !exit.success()) && farm.log(2).contains("is not finalised on 0.4.0"), "{exit:?}");
+
+    // The remedy that the refusal names.
+    farm.program = Some(previous);
+    sample.start(&mut farm, 2);
+    sample.wait_until_serving(&farm);
+    assert!(succeed(&farm, 2, &["upgrade", "status"]).starts_with("cluster version 4"));
+    farm.wait("the finalisation", || command(&farm, 0, &["upgrade", "finalize"]).output().unwrap().status.success());
+    farm.kill(2);
+    farm.program = None;
+    sample.start(&mut farm, 2);
+    sample.wait_until_serving(&farm);
+}
+
 macro_rules! samples {
     ($($name:ident: $release:literal, $formed_by:expr, $nodes:literal, $net:literal;)*) => {$(
         mod $name {
-            const SAMPLE: super::Sample =
+            pub(super) const SAMPLE: super::Sample =
                 super::Sample { release: $release, formed_by: $formed_by, nodes: $nodes, net: $net };
 
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -366,4 +377,8 @@ samples! {
     unfinalised_fa1b36be: "fa1b36be", Some("dbca9236"), 3, 11;
     standalone_567b1640: "567b1640", None, 1, 12;
     cluster_567b1640: "567b1640", None, 3, 13;
+    standalone_3764348d: "3764348d", None, 1, 14;
+    cluster_3764348d: "3764348d", None, 3, 15;
+    unfinalised_standalone_3764348d: "3764348d", Some("fa1b36be"), 1, 16;
+    unfinalised_3764348d: "3764348d", Some("fa1b36be"), 3, 17;
 }

@@ -102,7 +102,7 @@ impl Sample {
                 // The status also fails for an export that is stored and cannot be served.
                 command(farm, 0, &["export", "rm", name]).output().unwrap();
                 let mut add = command(farm, 0, &["export", "add", export.trim_end_matches(',')]);
-                add.args(self.has_version_5().then_some("--force")).output().unwrap();
+                add.args(Self { formed_by: None, ..self }.has_version_5().then_some("--force")).output().unwrap();
                 match exports(farm, 0).unwrap().iter().any(|(stored, _)| stored == name) {
                     true => accepted.push(option),
                     false => println!("{name}: {option} is refused"),

@@ -331,36 +331,3 @@ async fn senders_share_the_fetches_of_a_receiver() {
 fn coherence(control: Arc<dyn Control>) -> Arc<Coherence> {
     Coherence::new(NodeId(1), 1, control, None, Arc::new(NoDelegations))
 }
-
-/// A peer that takes nothing of an offer, and counts those on the topic of release 0.3.0.
-struct Declining {
-    version: u32,
-    ram_offers: std::sync::atomic::AtomicUsize,
-}
-
-#[async_trait]
-impl Control for Declining {
-    async fn call(&self, node: NodeId, topic: Topic, body: Bytes, timeout: Duration) -> Result<Bytes, CallError> {
-        match topic {
-            Topic::Version => Ok(forebay_cluster::codec::encode(&self.version)),
-            Topic::Chunks => {
-                self.ram_offers.fetch_add(1, Relaxed);
-                Ok(Bytes::new())
-            }
-            _ => Receivers { delay: Duration::ZERO, taken_bytes: 0 }.call(node, topic, body, timeout).await,
-        }
-    }
-}
-
-#[tokio::test]
-async fn offer_from_ram_is_repeated_only_for_the_previous_release() {
-    for (version, claim, expected) in [(4, IN_RAM, 1), (5, IN_RAM, 0), (4, 1, 0)] {
-        let peer = Arc::new(Declining { version, ram_offers: 0.into() });
-        let cache = Cache::open(CacheOptions::ram(1 << 20)).unwrap();
-        let transfers = Transfers::new(cache, Arc::new(Prompt), coherence(peer.clone()));
-        let mut outbox = Outbox::default();
-        outbox.add(NodeId(2), Offered { claim, ..chunk(0) });
-        transfers.send(&mut outbox).await;
-        assert_eq!(peer.ram_offers.load(Relaxed), expected, "version {version}, claim {claim}");
-    }
-}

@@ -7,13 +7,13 @@ use forebay_cluster::{
     rpc::{Postcard, Rpc},
 };
 use forebay_meta::state::FileKey;
-use forebay_vfs::delegation::{DelegationRecord, DelegationReturn, RecallStatus};
+use forebay_vfs::delegation::{DelegationRecord, DelegationReturn, RecallStatus, Reserved};
 use serde::{Deserialize, Serialize};
 
 use super::table::Cursor;
 use crate::coherence::RPC_TIMEOUT;
 
-/// Maximum number of files or records in one message.
+/// Maximum number of returns or records in one message.
 pub(super) const PAGE_MAX: usize = 1_000;
 /// Maximum size of a record's opaque part, which gives the home node a filehandle and the user.
 const PAYLOAD_MAX: usize = 1_024;
@@ -24,8 +24,7 @@ pub(super) enum Message {
     Register {
         epoch: u64,
         record: DelegationRecord,
-        /// Only release 0.3.0 uses this.
-        dropped_before: u64,
+        reserved: Reserved<u64>,
     },
     /// Hands over records for which the receiver is a replica in the ring of `epoch`.
     Replicate {
@@ -52,22 +51,6 @@ pub(super) enum Message {
         epoch: u64,
         file: FileKey,
     },
-    /// This and the following come only from release 0.3.0. Announces that the sender grants write delegations from now on.
-    WriteDelegationsInUse,
-    /// Flushes the write delegations of these files, except those of client `requester`, that the receiver has recorded
-    /// under the ring of `epoch` or an earlier one.
-    Flush {
-        epoch: u64,
-        files: Vec<FileKey>,
-        requester: Option<u64>,
-    },
-    /// Asks the file owner which of these files have, or recently had, a write delegation of a client other than
-    /// `requester`.
-    RecentlyWritten {
-        epoch: u64,
-        files: Vec<FileKey>,
-        requester: Option<u64>,
-    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,13 +64,12 @@ pub(super) enum Response {
         records: Vec<DelegationRecord>,
         /// The responder has lost no records.
         is_complete: bool,
-        /// The responder runs release 0.3.0, and write delegations are or were in use.
-        write_hint: bool,
+        reserved: Reserved<bool>,
         /// The highest delegation number that the responder has seen. A return by the client may still be in flight.
         number: u64,
     },
-    /// A subset of the files in the request.
-    Files(Vec<FileKey>),
+    /// Keeps the position of the next variant.
+    Retired,
     /// The delegation is registered, and the file has been unchanged for at least this many milliseconds.
     Registered(u64),
 }
@@ -131,7 +113,6 @@ impl Message {
             Message::Register { record, .. } | Message::Recall(record) | Message::ConfirmRecall(record) => {
                 record.what.len() <= PAYLOAD_MAX
             }
-            Message::Flush { files, .. } | Message::RecentlyWritten { files, .. } => files.len() <= PAGE_MAX,
             Message::Returned(returns) => returns.len() <= PAGE_MAX,
             _ => true,
         }
@@ -147,13 +128,14 @@ mod tests {
     /// Nodes of two releases exchange these responses during an upgrade.
     #[test]
     fn response_variant_numbers_are_stable() {
-        let records = Response::Records { records: Vec::new(), is_complete: true, write_hint: false, number: 0 };
+        let records =
+            Response::Records { records: Vec::new(), is_complete: true, reserved: Reserved::default(), number: 0 };
         let responses = [
             Response::Done,
             Response::Refused,
             Response::ClientAbsent,
             records,
-            Response::Files(Vec::new()),
+            Response::Retired,
             Response::Registered(0),
         ];
         let at = encode(&()).len();

@@ -157,10 +157,10 @@ impl Coherence {
             self.remove_record(record);
             return true;
         }
-        let (now, lease_ms) = (self.now(), self.registry.host.lease_ms());
+        let now = self.now();
         // Without a quorum no node can adopt the client, so its delegation is not revoked.
-        let is_revoked = self.inner.read().owner.has_lease(now)
-            && self.registry.table.lock().revoke_if_overdue(file, client, lease_ms, now);
+        let is_revoked =
+            self.inner.read().owner.has_lease(now) && self.registry.table.lock().revoke_if_overdue(file, client, now);
         if is_revoked {
             tracing::warn!(client, "delegation revoked: no node has had its client while a mutation waited for it");
             self.returned(DelegationReturn { file, client, number, is_revoked: true });
@@ -174,7 +174,7 @@ impl Coherence {
         let now = self.now();
         let mut inner = self.inner.write();
         let is_owner = inner.rings.owner_of(record.file) == Some(self.me);
-        if inner.owner.epoch() != epoch || record.is_to_write {
+        if inner.owner.epoch() != epoch {
             return None;
         }
         let unchanged = if is_owner { inner.owner.can_delegate(record.file, now)? } else { 0 };
@@ -264,7 +264,7 @@ impl Coherence {
         Response::Records {
             records,
             is_complete: table.is_complete(self.now()),
-            write_hint: false,
+            reserved: Default::default(),
             number: table.number(),
         }
     }
@@ -312,11 +312,6 @@ impl Coherence {
                     None => Response::Refused,
                 }
             }
-            Message::WriteDelegationsInUse => Response::Refused,
-            Message::Flush { files, requester, .. } => Response::Files(self.flush(files, requester).await),
-            Message::RecentlyWritten { files, requester, .. } => {
-                Response::Files(self.write_delegated(files, requester))
-            }
             Message::RecallAll { epoch, file } => {
                 Response::done(self.owns(epoch, [file]).await && self.recall_all_for(from, file).await)
             }
@@ -340,7 +335,7 @@ impl DelegationRegistry for Coherence {
                 home: self.me,
                 number,
                 what: payload,
-                is_to_write: false,
+                reserved: Default::default(),
                 is_revoked: false,
             };
             if !nodes.contains(&self.me) && !table.insert(record.clone()) {
@@ -355,7 +350,7 @@ impl DelegationRegistry for Coherence {
                 if node == self.me {
                     return self.register_local(epoch, record);
                 }
-                let message = Message::Register { epoch, record, dropped_before: 0 };
+                let message = Message::Register { epoch, record, reserved: Default::default() };
                 match self.send(node, &message, RPC_TIMEOUT).await {
                     Ok(Response::Registered(unchanged)) => Some(unchanged),
                     _ => None,

@@ -37,9 +37,6 @@ pub struct RecordKey {
 }
 
 impl RecordKey {
-    /// The highest possible key.
-    pub const LAST: Self = Self { client: u64::MAX, file: LAST_FILE };
-
     pub fn of(record: &DelegationRecord) -> Self {
         Self { client: record.client, file: record.file }
     }
@@ -202,9 +199,9 @@ impl DelegationTable {
         }
     }
 
-    /// Whether a file is neither in cooldown nor has a write delegation.
+    /// Whether a file is not in cooldown.
     pub fn can_delegate(&self, file: FileKey, now: u64) -> bool {
-        !self.cooldown.contains(&file, now) && !self.iter_file(file).any(|other| other.is_to_write)
+        !self.cooldown.contains(&file, now)
     }
 
     /// Starts a file's cooldown.
@@ -231,17 +228,13 @@ impl DelegationTable {
     }
 
     /// Records that no node answers for the holder of a recalled delegation, and returns whether it is now revoked.
-    ///
-    /// A write delegation lasts for `lease_ms`: its holder may have buffered writes, and an idle client notices the
-    /// failure of its node only when it renews its lease.
-    pub fn revoke_if_overdue(&mut self, file: FileKey, client: u64, lease_ms: u64, now: u64) -> bool {
+    pub fn revoke_if_overdue(&mut self, file: FileKey, client: u64, now: u64) -> bool {
         // The delegation was returned meanwhile, or its record has moved to other replicas.
         let Some(record) = self.records.get_mut(&RecordKey { client, file }) else { return false };
         let ongoing = record.absence.filter(|absence| now < absence.last_checked + ORPHAN_RESET_MS);
         let since = ongoing.map_or(now, |absence| absence.since);
         record.absence = Some(Absence { since, last_checked: now });
-        let timeout = if record.delegation.is_to_write { lease_ms.max(ORPHAN_REVOKE_MS) } else { ORPHAN_REVOKE_MS };
-        let is_overdue = now >= since.saturating_add(timeout);
+        let is_overdue = now >= since.saturating_add(ORPHAN_REVOKE_MS);
         record.delegation.is_revoked |= is_overdue;
         is_overdue
     }
@@ -378,7 +371,7 @@ mod tests {
             home: HOME,
             number,
             what: payload,
-            is_to_write: false,
+            reserved: Default::default(),
             is_revoked: false,
         }
     }
@@ -406,21 +399,10 @@ mod tests {
     }
 
     #[test]
-    fn write_delegation_of_the_previous_release_excludes_others_until_its_return() {
-        let mut table = DelegationTable::default();
-        assert!(table.insert(delegation(1, 1)) && table.can_delegate(file(1), 0));
-        assert!(
-            table.insert(DelegationRecord { is_to_write: true, ..delegation(1, 2) }) && !table.can_delegate(file(1), 0)
-        );
-        table.apply_return(returned(1, 2));
-        assert!(table.can_delegate(file(1), 0));
-    }
-
-    #[test]
     fn orphaned_delegation_is_revoked_and_reported_to_the_next_home_node() {
         let mut table = DelegationTable::default();
         table.insert(delegation(1, 1));
-        let revoke = |table: &mut DelegationTable, now| table.revoke_if_overdue(file(1), CLIENT, 60_000, now);
+        let revoke = |table: &mut DelegationTable, now| table.revoke_if_overdue(file(1), CLIENT, now);
         assert!(!revoke(&mut table, 1_000));
         assert!(!revoke(&mut table, 99_000), "the client may have been reachable in between");
         for since in 1..ORPHAN_REVOKE_MS / 1_000 {
@@ -431,18 +413,10 @@ mod tests {
             assert!(!revoke(&mut table, 114_000 + since * 1_000));
         }
         assert!(revoke(&mut table, 114_000 + ORPHAN_REVOKE_MS));
-        assert!(!table.revoke_if_overdue(file(2), CLIENT, 60_000, 0), "other replicas may have the record");
+        assert!(!table.revoke_if_overdue(file(2), CLIENT, 60_000), "other replicas may have the record");
         assert_eq!(table.delegations(file(1)), []);
         let claimed = table.claim(CLIENT, OTHER, None, 9);
         assert_eq!(claimed, [DelegationRecord { home: OTHER, is_revoked: true, ..delegation(1, 1) }]);
-    }
-
-    #[test]
-    fn orphaned_write_delegation_is_revoked_only_after_the_lease() {
-        let mut table = DelegationTable::default();
-        table.insert(DelegationRecord { is_to_write: true, ..delegation(1, 1) });
-        let revoked_at = (0..100).find(|second| table.revoke_if_overdue(file(1), CLIENT, 60_000, second * 1_000));
-        assert_eq!(revoked_at, Some(60));
     }
 
     #[test]

@@ -48,9 +48,6 @@ pub struct DelegationInfo {
     pub change: u64,
     /// In a cluster: its ID in the delegation registry.
     pub kept_as: Option<RegistryId>,
-    /// A write delegation of release 0.3.0, which came with an adopted client. It is recalled, and until its return the
-    /// holder may flush with it.
-    pub is_write: bool,
 }
 
 /// A delegation's ID in the registry: the file and the delegation number.
@@ -195,7 +192,7 @@ impl FileTable {
         let mut other = self.new_other();
         other[0] |= DELEGATION_FLAG;
         let stateid = Stateid { seqid: 1, other };
-        let info = DelegationInfo { client, user, stateid, node, change, kept_as: None, is_write: false };
+        let info = DelegationInfo { client, user, stateid, node, change, kept_as: None };
         self.insert_delegation(file, info, false);
         Ok(stateid)
     }
@@ -354,8 +351,7 @@ impl FileTable {
         self.check_revoked(client, stateid)?;
         let entry = self.delegations.find(file, client, &stateid.other).ok_or(Status::BadStateid)?;
         check_seqid(stateid.seqid, entry.info.stateid.seqid)?;
-        let access = if entry.info.is_write { open::ACCESS_BOTH } else { open::ACCESS_READ };
-        Ok(StateidAccess { access, uid: entry.info.user.uid })
+        Ok(StateidAccess { access: open::ACCESS_READ, uid: entry.info.user.uid })
     }
 
     /// TEST_STATEID for a delegation stateid.
@@ -404,7 +400,7 @@ impl FileTable {
             let opens = self.files.get(file).map_or(&[][..], |state| &state.opens);
             for entry in entries.iter_mut().filter(|entry| !entry.is_recalled) {
                 let writes = |open: &Open| open.client == entry.info.client && open.access & open::ACCESS_WRITE != 0;
-                if !entry.info.is_write && opens.iter().any(writes) {
+                if opens.iter().any(writes) {
                     entry.baseline = None;
                 } else {
                     watched.push(entry.info.clone());
