@@ -38,6 +38,14 @@ const BURST_NS: u64 = 1_000_000_000;
 const DEBT_MAX_NS: u64 = 60 * BURST_NS;
 const PROTOCOLS: [&str; 3] = ["3", "4.1", "4.2"];
 
+/// An index into [`PROTOCOLS`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Protocol {
+    Nfs3,
+    Nfs41,
+    Nfs42,
+}
+
 /// Amounts, or amounts per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -125,8 +133,7 @@ pub(crate) struct ClientTraffic {
 }
 
 impl ClientTraffic {
-    /// `minor_version` is 0 for NFSv3.
-    pub(crate) fn add(&self, caller: &Caller, minor_version: u32, usage: Usage<u64>) {
+    pub(crate) fn add(&self, caller: &Caller, protocol: Protocol, usage: Usage<u64>) {
         let Usage { operations, read_bytes, written_bytes, waited_us } = &self.counters;
         let amounts = [
             (operations, usage.operations),
@@ -137,7 +144,7 @@ impl ClientTraffic {
         for (counter, amount) in amounts.into_iter().filter(|(_, amount)| *amount > 0) {
             counter.fetch_add(amount, Ordering::Relaxed);
         }
-        let bit = 1 << minor_version.min(2);
+        let bit = 1 << protocol as u32;
         if self.protocols.load(Ordering::Relaxed) & bit == 0 {
             self.protocols.fetch_or(bit, Ordering::Relaxed);
         }
@@ -266,7 +273,11 @@ mod tests {
         let traffic = Traffic::default();
         let caller = Caller { address: address(1), credential: Credential::None, groups: None, shown: None };
         for second in 0..60 {
-            traffic.client(address(1), Now(0)).add(&caller, 2, Usage { operations: 100, ..Usage::default() });
+            traffic.client(address(1), Now(0)).add(
+                &caller,
+                Protocol::Nfs42,
+                Usage { operations: 100, ..Usage::default() },
+            );
             traffic.sample(Now(1000 * (second + 1)));
         }
         let report = traffic.reports(Now(65_000)).remove(0);

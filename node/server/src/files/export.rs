@@ -212,12 +212,8 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// The name in AUTH_SYS credentials. Empty for other flavours.
-    pub(crate) fn machine_name(&self) -> &[u8] {
-        match &self.credential {
-            rpc::Credential::Sys(sys) => &sys.machine_name,
-            _ => &[],
-        }
+    pub(crate) fn machine(&self) -> super::machine::Machine<'_> {
+        super::machine::Machine::new(self.address, &self.credential)
     }
 }
 

@@ -13,6 +13,7 @@ pub mod handle_collector;
 mod handle_table;
 pub mod hosts;
 pub mod key;
+pub(crate) mod machine;
 mod mount_points;
 pub(crate) mod name_table;
 pub mod names;

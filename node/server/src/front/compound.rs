@@ -32,7 +32,7 @@ use crate::{
     encryption::suffix_matches,
     files::Caller,
     nfs3,
-    ops::{Context, OutOfLine, getattr, layouts, readdir},
+    ops::{Context, OutOfLine, Peer, getattr, layouts, readdir},
     server::Server,
     state::clients::ClientShared,
     traffic::Usage,
@@ -242,7 +242,7 @@ fn compound<'a>(server: &'a Arc<Server>, relay: &'a Relay, received: ReceivedCal
         let caller = relay.caller(call.header.credential, groups);
         let is_identity_valid = matches_tls_identity(server, &caller, reader.rest_slice());
         let shape = CallShape { length, operations: header.operations };
-        let mut cx = Context::new(server, &caller, header.minor_version);
+        let mut cx = Context::new(server, &caller, Peer::Nfs4 { minor_version: header.minor_version, slot: None });
         (cx.callbacks, cx.is_encoding) = (relay.callbacks(), true);
         cx.admission = Some(Admission::new(&relay.load, length));
         if let Some(delay) = cx.throttle_delay() {
@@ -430,7 +430,7 @@ impl Execution<'_> {
         self.cx.observe_status(status);
         if self.cx.last || status != Status::Ok {
             self.cx.end_observation();
-            self.cx.record_usage(self.cx.minor_version, std::mem::take(&mut self.usage), (self.duration, status));
+            self.cx.record_usage(std::mem::take(&mut self.usage), (self.duration, status));
         }
         status == Status::Ok
     }
@@ -471,7 +471,7 @@ impl Execution<'_> {
     /// Reads the next operation number. `Err` has the number and status to reply with if it cannot be run.
     fn read_op_number(&mut self) -> Result<OpNumber, (u32, Status)> {
         let Ok(number) = self.reader.u32() else { return Err((OP_ILLEGAL, Status::BadXdr)) };
-        let last = if self.cx.minor_version == 1 { LAST_MINOR_1 } else { LAST_MINOR_2 };
+        let last = if self.cx.peer.minor_version() == 1 { LAST_MINOR_1 } else { LAST_MINOR_2 };
         if number < 3 || number > last {
             return Err((OP_ILLEGAL, Status::OpIllegal));
         }
@@ -573,8 +573,8 @@ impl Execution<'_> {
                 }
                 self.relay.set_client(&slot.session.client);
                 slot.session.client.record_call(now, self.relay.is_relayed());
-                self.cx.session = Some(slot.session.clone());
-                self.cx.slot = slot.slot;
+                let minor_version = self.cx.peer.minor_version();
+                self.cx.peer = Peer::Nfs4 { minor_version, slot: Some((slot.session.clone(), slot.slot)) };
                 self.slot = Some(slot);
                 Ok(OpReply::Sequence(Ok(reply)))
             }

@@ -4,7 +4,10 @@ use std::{pin::pin, time::Instant};
 
 use forebay_proto::nfs4::{Op, OpNumber, OpReply, Status, ops::open::OpenHow};
 
-use crate::ops::{self, Context, admission, horizon};
+use crate::ops::{
+    self, Context,
+    admission::{self, Demand},
+};
 
 /// The fast path: answers frequent operations from memory without a future, which would cost more than most of them do.
 /// `None` means that nothing was changed and [`run`] must be called.
@@ -12,7 +15,7 @@ pub(crate) fn run_now(cx: &mut Context<'_>, op: &Op) -> Option<OpReply> {
     if !matches!(op, Op::Access(_) | Op::GetAttr(_) | Op::GetFh(())) {
         cx.cached_access = None;
     }
-    if is_behind_horizon(cx, op) {
+    if demand_in(cx, op).is_some_and(|demand| admission::is_behind_horizon(cx, demand)) {
         return None;
     }
     Some(match op {
@@ -33,36 +36,20 @@ pub(crate) fn run_now(cx: &mut Context<'_>, op: &Op) -> Option<OpReply> {
 
 pub async fn run(cx: &mut Context<'_>, op: Op) -> OpReply {
     cx.cached_access = None;
-    let is_mutation = may_mutate(&op);
-    if (is_mutation || uses_source(&op))
-        && let Err(status) = admission::admit(cx, waits_through_outages(&op)).await
+    let demand = demand_in(cx, &op);
+    if let Some(demand) = demand
+        && let Err(status) = admission::admit(cx, demand).await
     {
         return OpReply::failed(op.number(), status);
     }
-    if is_behind_horizon(cx, &op)
-        && let Err(status) = Box::pin(horizon::revalidate(cx)).await
-    {
-        return OpReply::failed(op.number(), if status == Status::Delay { cx.delay_status() } else { status });
-    }
-    let _in_flight = match is_mutation {
-        false => None,
-        true => match admission::begin_mutation(cx).await {
-            Ok(in_flight) => in_flight,
-            Err(status) => return OpReply::failed(op.number(), status),
-        },
-    };
+    let is_mutation = demand.is_some_and(Demand::may_mutate);
     // These operations leave all attributes that they affect in the cache. After others, earlier attributes may be
     // stale.
     let updates_cache = !is_mutation || matches!(op, Op::Write(_) | Op::Open(_));
     let permit = is_mutation.then(|| admission::permit(cx));
     let (number, put) = (op.number(), if let Op::PutFh(args) = &op { Some(args.handle.clone()) } else { None });
-    let reply = {
-        let running = pin!(run_op(cx, op));
-        match permit {
-            Some(permit) => permit.scope(running).await,
-            None => running.await,
-        }
-    };
+    let reply = admission::under(permit, pin!(run_op(cx, op))).await;
+    cx.mutation = None;
     if reply.status() == Status::Delay && cx.delay_status() == Status::Io {
         return OpReply::failed(number, Status::Io);
     }
@@ -169,51 +156,33 @@ fn unsupported(op: &Op) -> OpReply {
     OpReply::failed(op.number(), status)
 }
 
-/// Whether an operation other than a mutation may wait for a source. Operations that release state are never refused.
-fn uses_source(op: &Op) -> bool {
-    matches!(
-        op,
-        Op::Access(_)
-            | Op::Commit(_)
-            | Op::GetAttr(_)
-            | Op::GetXattr(_)
-            | Op::ListXattrs(_)
-            | Op::Lookup(_)
-            | Op::Open(_)
-            | Op::Read(_)
-            | Op::ReadDir(_)
-            | Op::ReadLink(())
-            | Op::ReadPlus(_)
-            | Op::Seek(_)
-    )
+/// What an operation needs of a source. `None`: nothing, or it releases state and is therefore never refused.
+#[inline]
+fn demand(op: &Op) -> Option<Demand> {
+    Some(match op {
+        Op::Open(args) if args.how != OpenHow::NoCreate => Demand::Creation,
+        Op::Open(_) | Op::Lookup(_) => Demand::Open,
+        Op::Access(_) | Op::GetAttr(_) | Op::GetXattr(_) | Op::ListXattrs(_) | Op::ReadDir(_) | Op::ReadLink(()) => {
+            Demand::Read
+        }
+        Op::Read(_) | Op::ReadPlus(_) | Op::Seek(_) => Demand::Read,
+        Op::Commit(_) => Demand::Commit,
+        Op::Write(_) | Op::SetAttr(_) | Op::Create(_) | Op::Remove(_) | Op::Rename(_) | Op::Link(_) => Demand::Mutation,
+        Op::Allocate(_) | Op::Deallocate(_) | Op::Copy(_) | Op::Clone(_) => Demand::Mutation,
+        Op::SetXattr(_) | Op::RemoveXattr(_) => Demand::Mutation,
+        _ => return None,
+    })
 }
 
-/// Whether the current object must be revalidated before an operation, because the client has got a source lock since.
+/// As [`demand`], for the current object. A client opens a directory with GETATTR.
 #[inline]
-fn is_behind_horizon(cx: &Context<'_>, op: &Op) -> bool {
-    let is_open = || match op {
-        Op::GetAttr(_) => cx.directory().is_ok(),
-        op => matches!(op, Op::Open(_) | Op::Lookup(_)),
-    };
-    uses_source(op)
-        && !matches!(op, Op::Commit(_))
-        && horizon::is_overdue(cx)
-        && !(is_open() && horizon::is_checked(cx))
+fn demand_in(cx: &Context<'_>, op: &Op) -> Option<Demand> {
+    if matches!(op, Op::GetAttr(_)) && cx.directory().is_ok() { Some(Demand::Open) } else { demand(op) }
 }
 
 /// Whether an operation waits for its source without a limit.
 pub(super) fn waits_through_outages(op: &Op) -> bool {
-    may_mutate(op) || matches!(op, Op::Commit(_))
-}
-
-/// Whether an operation may be a mutation.
-fn may_mutate(op: &Op) -> bool {
-    match op {
-        Op::Write(_) | Op::SetAttr(_) | Op::Create(_) | Op::Remove(_) | Op::Rename(_) | Op::Link(_) => true,
-        Op::Open(args) => args.how != OpenHow::NoCreate,
-        Op::Allocate(_) | Op::Deallocate(_) | Op::Copy(_) | Op::Clone(_) | Op::SetXattr(_) | Op::RemoveXattr(_) => true,
-        _ => false,
-    }
+    demand(op).is_some_and(Demand::waits_through_outages)
 }
 
 /// The space that an operation's result needs, as far as it is known in advance. The rest is checked afterwards. An

@@ -10,10 +10,7 @@ use forebay_proto::{
 };
 use forebay_vfs::acl::{PosixAcl, PosixAcls};
 
-use super::{
-    mutations::resolve_to_mutate,
-    object::{attributes_of, failed, resolve, revalidated, revalidated_attributes},
-};
+use super::object::{attributes_of, failed, resolve, resolve_for, revalidated, revalidated_attributes};
 use crate::{
     files::Node,
     ops::{self, Context},
@@ -47,7 +44,7 @@ async fn get(cx: &mut Context<'_>, file: &FileHandle, mask: u32) -> Result<(Opti
 }
 
 async fn set(cx: &mut Context<'_>, file: &FileHandle, acls: &Acls) -> Result<Option<Fattr>, Status> {
-    let node = resolve_to_mutate(cx, file).await?;
+    let node = resolve_for(cx, file, ops::admission::Demand::Mutation).await?;
     let Node::File(object) = &node else { return Err(Status::Rofs) };
     let mode = object.attributes(cx.caller).await?.mode;
     ops::acl::update_posix(cx, object, |current| current.updated(acls, mode)).await?;

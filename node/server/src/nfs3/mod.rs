@@ -27,14 +27,13 @@ use forebay_proto::{
     xdr::{Encoded, Reader, Writer, XdrError},
 };
 use forebay_telemetry::{metrics::Stopwatch, trace};
-use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use crate::{
     calls::subject::{Change, Subject},
     connection_load::{Admission, ConnectionLoad},
     encryption::TlsIdentity,
     files::Caller,
-    ops::{Context, WithoutSession, admission},
+    ops::{Context, Peer, Retry, admission},
     server::Server,
     state::drc::CallId,
 };
@@ -124,15 +123,9 @@ pub(crate) async fn handle_on(
     let address = sender.address;
     let caller = Caller { address, credential: header.credential, groups, shown: sender.shown };
     let Some(rest) = rest else { return run(context(server, &caller, origin, None), xid, request).await };
-    let call = CallId { address, xid, digest: xxh3_64(&rest) ^ u64::from(header.procedure) };
-    // Identify the client by its machine name, because another node may see another address for it.
-    let mut hasher = Xxh3::new();
-    if let Credential::Sys(sys) = &caller.credential {
-        hasher.update(&sys.machine_name);
-    }
-    hasher.update(&xid.to_le_bytes());
-    let retransmit = WithoutSession { call: hasher.digest(), may_repeat: sender.is_new };
-    server.replies.try_once(call, Box::pin(run(context(server, &caller, origin, Some(retransmit)), xid, request))).await
+    let call = CallId::new(address, (xid, header.procedure), &rest);
+    let retry = Retry { call: caller.machine().call_digest(xid), may_repeat: sender.is_new };
+    server.replies.try_once(call, Box::pin(run(context(server, &caller, origin, Some(retry)), xid, request))).await
 }
 
 /// A call of one of the programs.
@@ -158,14 +151,8 @@ fn is_non_idempotent(header: &CallHeader) -> bool {
     header.program == nfs3::PROGRAM && matches!(header.procedure, 2 | 8..=15)
 }
 
-fn context<'a>(
-    server: &'a Arc<Server>,
-    caller: &'a Caller,
-    origin: Origin<'a>,
-    retransmit: Option<WithoutSession>,
-) -> Context<'a> {
-    let mut cx = Context::new(server, caller, 1);
-    cx.without_session = retransmit;
+fn context<'a>(server: &'a Arc<Server>, caller: &'a Caller, origin: Origin<'a>, retry: Option<Retry>) -> Context<'a> {
+    let mut cx = Context::new(server, caller, Peer::Nfs3 { retry });
     cx.room = RECORD_MAX as usize - REPLY_OVERHEAD;
     if let Some((load, bytes)) = origin {
         cx.term = load.term.get().copied().unwrap_or(cx.term);
@@ -207,7 +194,7 @@ async fn run(mut cx: Context<'_>, xid: u32, request: Request) -> Option<Encoded>
                     Reply::Write(Ok(written)) => usage.written_bytes = written.count.into(),
                     _ => {}
                 }
-                cx.record_usage(0, usage, (elapsed, status));
+                cx.record_usage(usage, (elapsed, status));
             }
             reply.encode(&mut writer);
         }
@@ -245,13 +232,7 @@ async fn run_with_retries(cx: &mut Context<'_>, call: &Call) -> Option<(Reply, S
     let (began, is_mutation) = (cx.began, is_mutation(call));
     loop {
         let permit = is_mutation.then(|| admission::permit(cx));
-        let (reply, status) = {
-            let running = pin!(procedure(cx, call));
-            match permit {
-                Some(permit) => permit.scope(running).await,
-                None => running.await,
-            }
-        };
+        let (reply, status) = admission::under(permit, pin!(procedure(cx, call))).await;
         if let Next::Reply = after_attempt(cx, (is_mutation, status), began).await? {
             return Some((reply, status));
         }

@@ -20,25 +20,16 @@ use forebay_proto::{
 use super::{
     convert,
     nlm::monitor::check_write,
-    object::{Before, attributes_of, failed, handle, has_ctime, resolve_as, wcc},
+    object::{Before, attributes_of, failed, handle, has_ctime, resolve_for, wcc},
 };
 use crate::{
     files::Node,
-    ops::{self, Context, admission, remove::Removal},
+    ops::{self, Context, admission::Demand, remove::Removal},
 };
-
-/// Makes the handle's object the current one, and admits a mutation of its export.
-pub(super) async fn resolve_to_mutate(cx: &mut Context<'_>, handle: &FileHandle) -> Result<Node, Status> {
-    let node = resolve_as(cx, handle, true).await?;
-    if cx.mutation.is_none() {
-        cx.mutation = admission::begin_mutation(cx).await?;
-    }
-    Ok(node)
-}
 
 /// As [`resolve_to_mutate`], for a directory.
 async fn resolve_directory<F: Default>(cx: &mut Context<'_>, handle: &FileHandle) -> Outcome<Before, F> {
-    resolve_to_mutate(cx, handle).await.map(Before::new).map_err(|status| failed(status, F::default()))
+    resolve_for(cx, handle, Demand::Mutation).await.map(Before::new).map_err(|status| failed(status, F::default()))
 }
 
 /// Records a write before it waits for its admission, during which its client may receive current attributes.
@@ -53,7 +44,8 @@ pub(crate) async fn set_attr(cx: &mut Context<'_>, args: &SetAttrArgs) -> Outcom
     if args.attributes.size.is_some() {
         begin_write(cx, &args.file);
     }
-    let node = resolve_to_mutate(cx, &args.file).await.map_err(|status| failed(status, WccData::default()))?;
+    let node =
+        resolve_for(cx, &args.file, Demand::Mutation).await.map_err(|status| failed(status, WccData::default()))?;
     let set = set(cx, &node, args).await;
     let file = wcc(cx, &node).await;
     set.map(|()| file).map_err(|status| failed(status, file))
@@ -79,7 +71,8 @@ async fn set(cx: &Context<'_>, node: &Node, args: &SetAttrArgs) -> Result<(), St
 
 pub async fn write(cx: &mut Context<'_>, args: &WriteArgs) -> Outcome<WriteOk, WccData> {
     begin_write(cx, &args.file);
-    let node = resolve_to_mutate(cx, &args.file).await.map_err(|status| failed(status, WccData::default()))?;
+    let node =
+        resolve_for(cx, &args.file, Demand::Mutation).await.map_err(|status| failed(status, WccData::default()))?;
     let written = write_data(cx, args).await;
     let file = wcc(cx, &node).await;
     let four::write::WriteOk { count, committed, verifier } = written.map_err(|status| failed(status, file))?;
@@ -110,7 +103,8 @@ async fn write_data(cx: &Context<'_>, args: &WriteArgs) -> Result<four::write::W
 }
 
 pub async fn commit(cx: &mut Context<'_>, args: &CommitArgs) -> Outcome<CommitOk, WccData> {
-    let node = resolve_as(cx, &args.file, true).await.map_err(|status| failed(status, WccData::default()))?;
+    let node =
+        resolve_for(cx, &args.file, Demand::Commit).await.map_err(|status| failed(status, WccData::default()))?;
     let committed = ops::commit::run(cx, &four::commit::CommitArgs { offset: args.offset, count: args.count }).await;
     let file = wcc(cx, &node).await;
     committed.map(|verifier| CommitOk { file, verifier }).map_err(|status| failed(status, file))
@@ -188,7 +182,7 @@ pub async fn rename(cx: &mut Context<'_>, args: &RenameArgs) -> Outcome<RenameWc
     let from = resolve_directory(cx, &args.from.directory).await?;
     let renamed = async {
         cx.save()?;
-        let to = Before::new(resolve_to_mutate(cx, &args.to.directory).await?);
+        let to = Before::new(resolve_for(cx, &args.to.directory, Demand::Mutation).await?);
         let names = four::rename::RenameArgs { old_name: args.from.name.clone(), new_name: args.to.name.clone() };
         Ok((ops::rename::run(cx, &names).await, to))
     };
@@ -206,10 +200,11 @@ pub async fn rename(cx: &mut Context<'_>, args: &RenameArgs) -> Outcome<RenameWc
 }
 
 pub async fn link(cx: &mut Context<'_>, args: &LinkArgs) -> Outcome<LinkWcc, LinkWcc> {
-    let file = resolve_to_mutate(cx, &args.file).await.map_err(|status| failed(status, LinkWcc::default()))?;
+    let file =
+        resolve_for(cx, &args.file, Demand::Mutation).await.map_err(|status| failed(status, LinkWcc::default()))?;
     let linked = async {
         cx.save()?;
-        let directory = Before::new(resolve_to_mutate(cx, &args.to.directory).await?);
+        let directory = Before::new(resolve_for(cx, &args.to.directory, Demand::Mutation).await?);
         Ok((ops::link::run(cx, &four::link::LinkArgs { name: args.to.name.clone() }).await, directory))
     };
     let linked: Result<_, Status> = linked.await;

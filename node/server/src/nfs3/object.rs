@@ -13,37 +13,28 @@ use forebay_vfs::{
 use super::convert;
 use crate::{
     files::{ExportObject, Node, attributes},
-    ops::{Context, admission, horizon, stateless::nfs3_sender},
+    ops::{
+        Context,
+        admission::{self, Demand},
+        stateless::nfs3_sender,
+    },
     state::provisional_ctimes::Holder,
 };
 
 /// The object of a handle, which becomes the current one.
 pub async fn resolve(cx: &mut Context<'_>, handle: &FileHandle) -> Result<Node, Status> {
-    resolve_for(cx, handle, false).await
+    resolve_for(cx, handle, Demand::Read).await
 }
 
-/// As [`resolve`]. `is_open`: the call is a GETATTR or a LOOKUP.
-pub(super) async fn resolve_for(cx: &mut Context<'_>, handle: &FileHandle, is_open: bool) -> Result<Node, Status> {
-    let node = resolve_as(cx, handle, false).await?;
-    catch_up(cx, is_open).await?;
-    Ok(node)
-}
-
-/// Revalidates the current object if it predates the caller's last source lock.
-pub(super) async fn catch_up(cx: &Context<'_>, is_open: bool) -> Result<(), Status> {
-    let is_due = horizon::is_overdue(cx) && !(is_open && horizon::is_checked(cx));
-    if is_due { Box::pin(horizon::revalidate(cx)).await } else { Ok(()) }
-}
-
-/// As [`resolve`]. `is_mutation`: the call waits through an outage of the source.
-pub(crate) async fn resolve_as(cx: &mut Context<'_>, handle: &FileHandle, is_mutation: bool) -> Result<Node, Status> {
+/// As [`resolve`], for a call with another demand than to read.
+pub(super) async fn resolve_for(cx: &mut Context<'_>, handle: &FileHandle, demand: Demand) -> Result<Node, Status> {
     let node = cx.server.namespace.resolve_for_client(handle.as_bytes(), cx.caller).await?;
     check_export(cx, &node)?;
     cx.set_current(node.clone());
     if let Node::File(file) = &node {
         cx.observe_object(file);
     }
-    admission::admit(cx, is_mutation).await?;
+    admission::admit(cx, demand).await?;
     Ok(node)
 }
 

@@ -14,12 +14,15 @@ use forebay_proto::{
 use forebay_vfs::volume::caching::Stateless;
 
 use super::object::{
-    attributes_of, cached_attributes, catch_up, check_export, data_attributes, failed, handle, resolve, resolve_for,
+    attributes_of, cached_attributes, check_export, data_attributes, failed, handle, resolve, resolve_for,
     revalidated_attributes,
 };
 use crate::{
     files::{ExportObject, ExportOptions, Node, Squash, attributes, names::NAME_MAX},
-    ops::{self, Context},
+    ops::{
+        self, Context,
+        admission::{self, Demand},
+    },
 };
 
 /// FSINFO: links, symbolic links, the same PATHCONF everywhere, times can be set (RFC 1813 §3.3.19).
@@ -31,7 +34,7 @@ const MULTIPLE: u32 = 4096;
 
 pub async fn getattr(cx: &mut Context<'_>, file: &FileHandle) -> Outcome<Fattr, ()> {
     let attrs = async {
-        let node = resolve_for(cx, file, true).await?;
+        let node = resolve_for(cx, file, Demand::Open).await?;
         if let Node::File(file) = &node {
             ops::stateless::open_by_getattr(cx, file, ops::stateless::nfs3_sender(cx)).await?;
         }
@@ -64,7 +67,7 @@ async fn lookup_to_open(cx: &mut Context<'_>, args: &four::lookup::LookupArgs) -
 }
 
 pub async fn lookup(cx: &mut Context<'_>, args: &DirOpArgs) -> Outcome<LookupOk, Option<Fattr>> {
-    let directory = resolve_for(cx, &args.directory, true).await.map_err(|status| failed(status, None))?;
+    let directory = resolve_for(cx, &args.directory, Demand::Open).await.map_err(|status| failed(status, None))?;
     let found = find(cx, &args.name).await;
     let dir_attrs = cached_attributes(cx, &directory);
     let (file, attributes) = found.map_err(|status| failed(status, dir_attrs))?;
@@ -82,7 +85,7 @@ async fn find(
         b".." => ops::lookup::parent(cx).await?,
         _ => lookup_to_open(cx, &four::lookup::LookupArgs { name: name.clone() }).await?,
     }
-    catch_up(cx, true).await?;
+    admission::catch_up(cx, Demand::Open).await?;
     let found = cx.current()?;
     check_export(cx, found)?;
     Ok((handle(cx, found).await?, revalidated_attributes(cx, found).await.ok()))

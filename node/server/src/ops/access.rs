@@ -38,7 +38,7 @@ fn requested_bits(cx: &Context<'_>, args: &AccessArgs) -> Result<u32, Status> {
     if args.access & !(BASE | XATTR) != 0 {
         return Err(Status::Inval);
     }
-    Ok(args.access & if cx.minor_version >= 2 { BASE | XATTR } else { BASE })
+    Ok(args.access & if cx.peer.minor_version() >= 2 { BASE | XATTR } else { BASE })
 }
 
 fn build_reply(requested: u32, node: &ExportObject, rights: AccessMask) -> AccessOk {

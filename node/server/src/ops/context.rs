@@ -15,7 +15,7 @@ use forebay_proto::{
 use forebay_vfs::{Credentials, volume::AccessAndAttributes};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::directory_of;
+use super::{Peer, directory_of};
 use crate::traffic::{ClientTraffic, Usage};
 use crate::{
     calls::subject::Observation,
@@ -34,15 +34,6 @@ use crate::{
 /// Maximum size of a result without its payload.
 pub(crate) const RESULT_OVERHEAD: usize = 64;
 
-/// Identifies an NFSv3 call, which the client may have sent to another node before.
-#[derive(Clone, Copy, Debug)]
-pub struct WithoutSession {
-    /// A hash of the client and the XID, which only a retransmission shares.
-    pub call: u64,
-    /// The call arrived soon after its connection was made, as retransmissions do.
-    pub may_repeat: bool,
-}
-
 /// Data that is carried outside the result, to avoid a copy.
 #[derive(Debug)]
 pub(crate) enum OutOfLine {
@@ -57,12 +48,7 @@ pub(crate) enum OutOfLine {
 pub struct Context<'a> {
     pub server: &'a Arc<Server>,
     pub caller: &'a Caller,
-    /// 1 or 2.
-    pub minor_version: u32,
-    /// The session, after SEQUENCE.
-    pub session: Option<Arc<Session>>,
-    /// The slot, after SEQUENCE.
-    pub slot: u32,
+    pub peer: Peer,
     /// This operation is the last.
     pub last: bool,
     /// Anything requested from a source since this time is fresh enough for this call.
@@ -71,8 +57,6 @@ pub struct Context<'a> {
     pub room: usize,
     /// The callback channel of the call's connection, if it reaches the client.
     pub callbacks: Option<&'a Arc<Callbacks>>,
-    /// Set for non-idempotent NFSv3 calls.
-    pub without_session: Option<WithoutSession>,
     /// The current filehandle's export does not accept the call's security flavour.
     pub is_too_weak: bool,
     /// This operation's result ends a reply that is neither cached nor wrapped, so its data may be piped.
@@ -93,7 +77,7 @@ pub struct Context<'a> {
     pub(crate) term: u64,
     /// `None` for a call that did not come from a connection.
     pub(crate) admission: Option<Admission<'a>>,
-    /// The registrations of an NFSv3 procedure that mutates: of its current attempt, and of the whole call.
+    /// The registrations of a mutation: of its current attempt, and over NFSv3 of the whole call.
     pub(crate) mutation: Option<InFlight<'a>>,
     pub(super) nfs3_call: Option<InFlight<'a>>,
     /// Some trace may want the call.
@@ -106,19 +90,16 @@ pub struct Context<'a> {
 
 impl<'a> Context<'a> {
     /// Before the first operation.
-    pub fn new(server: &'a Arc<Server>, caller: &'a Caller, minor_version: u32) -> Self {
-        let (session, current, current_stateid, saved) = (None, None, None, None);
+    pub fn new(server: &'a Arc<Server>, caller: &'a Caller, peer: Peer) -> Self {
+        let (current, current_stateid, saved) = (None, None, None);
         Self {
             server,
             caller,
-            minor_version,
-            session,
-            slot: 0,
+            peer,
             last: false,
             began: Instant::now(),
             room: 0,
             callbacks: None,
-            without_session: None,
             is_too_weak: false,
             may_pipe: false,
             out_of_line: None,
@@ -254,12 +235,17 @@ impl<'a> Context<'a> {
 
     /// The session; operations that need one come only after SEQUENCE.
     pub fn session(&self) -> Result<&Arc<Session>, Status> {
-        self.session.as_ref().ok_or(Status::OpNotInSession)
+        self.peer.slot().map(|(session, _)| session).ok_or(Status::OpNotInSession)
     }
 
     /// The client of the session.
     pub fn client(&self) -> Result<&Arc<ClientShared>, Status> {
         self.session().map(|session| &session.client)
+    }
+
+    /// The IDs under which the caller may have locks.
+    pub(crate) fn holder_ids(&self, state: &forebay_meta::State) -> Vec<u64> {
+        self.peer.holder_ids(self.caller.machine(), state.hosts())
     }
 
     /// The caller's principal, as stored in client records.
@@ -286,8 +272,8 @@ impl<'a> Context<'a> {
         Origin { address: self.caller.address.to_canonical(), host, export }
     }
 
-    /// Adds a call to its client's traffic and to its export's metrics. `minor_version` is 0 for NFSv3.
-    pub(crate) fn record_usage(&self, minor_version: u32, usage: Usage<u64>, (duration, status): (Duration, Status)) {
+    /// Adds a call to its client's traffic and to its export's metrics.
+    pub(crate) fn record_usage(&self, usage: Usage<u64>, (duration, status): (Duration, Status)) {
         let unconnected = AtomicU64::new(0);
         self.server
             .nlm
@@ -295,9 +281,9 @@ impl<'a> Context<'a> {
             .record(self.caller, self.admission.as_ref().map_or(&unconnected, Admission::last_caller));
         let limits = self.server.traffic.limits();
         self.with_traffic(|traffic| {
-            traffic.add(self.caller, minor_version, usage);
+            traffic.add(self.caller, self.peer.protocol(), usage);
             // A READ at a data server has no current filehandle.
-            if minor_version == 0 && self.current.is_some() {
+            if self.peer.is_nfs3() && self.current.is_some() {
                 traffic.mark_nfs3_mount();
             }
             if let Some(limits) = limits {

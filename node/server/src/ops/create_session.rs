@@ -80,7 +80,7 @@ pub async fn run(cx: &Context<'_>, args: &CreateSessionArgs) -> Result<CreateSes
             // If no offered flavour is supported, callbacks use the default credential.
             session.set_callback_security(&args.callback_security);
             if let Some(callbacks) = cx.callbacks.filter(|_| wants_callbacks) {
-                session.back.bind(callbacks, cx.minor_version);
+                session.back.bind(callbacks, cx.peer.minor_version());
             }
             server.sessions.insert(Arc::new(session));
             let (id, address) = (args.clientid, cx.caller.address.to_canonical());

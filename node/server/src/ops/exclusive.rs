@@ -5,9 +5,7 @@
 
 use forebay_proto::nfs4::Verifier;
 use forebay_vfs::{SetAttributes, SetTime, Time};
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
-
-use super::Context;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 const SECOND: i128 = 1_000_000_000;
 /// Marks repeat after this many nanoseconds, so that two of them are equal once in 6 × 10¹⁰ times.
@@ -49,12 +47,6 @@ impl Mark {
     pub fn is_on(self, stored @ (accessed, _): (Time, Time)) -> bool {
         nanoseconds(accessed).rem_euclid(PERIOD) == self.digits || stored == self.plain()
     }
-}
-
-/// Identifies an NFSv3 client for [`Mark::new`].
-pub(super) fn host_digest(cx: &Context<'_>) -> u64 {
-    let address = cx.caller.address.to_canonical().to_string();
-    xxh3_64(&[address.as_bytes(), b" ", cx.caller.machine_name()].concat())
 }
 
 fn nanoseconds(time: Time) -> i128 {

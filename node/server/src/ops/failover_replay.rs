@@ -19,7 +19,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::{Context, admission};
 use crate::{
-    cluster_state::replay_witness::{Record, ReplayWitness, WITHOUT_SESSION},
+    cluster_state::replay_witness::{Record, ReplayWitness},
     files::{ExportObject, key::StateKey},
 };
 
@@ -49,8 +49,8 @@ impl NonIdempotentCall {
         for (directory, name) in names {
             call.extend([&directory.key().0.to_le_bytes()[..], name].concat());
         }
-        call.extend(cx.without_session.map_or(0, |nfs3| nfs3.call).to_le_bytes());
-        let client = cx.client().map_or(WITHOUT_SESSION, |client| client.id);
+        let (client, retry) = cx.peer.retry_key();
+        call.extend(retry.to_le_bytes());
         Self { witness: cx.server.replay_witness().cloned(), client, call: xxh3_128(&call), digest: None, record: None }
     }
 
@@ -86,17 +86,10 @@ impl NonIdempotentCall {
     }
 
     async fn retried_target(&self, cx: &Context<'_>, directory: &ExportObject, name: &[u8]) -> Option<ExportObject> {
-        if !self.witness.as_ref()?.has_abandoned(self.client) && !self.may_be_retransmitted(cx) {
+        if !self.witness.as_ref()?.has_abandoned(self.client) && !cx.peer.may_retry(cx.server.now()) {
             return None;
         }
         Some(ExportObject { file: directory.lookup(cx.caller, name).await.ok()?, ..directory.clone() })
-    }
-
-    fn may_be_retransmitted(&self, cx: &Context<'_>) -> bool {
-        match cx.without_session {
-            Some(nfs3) => nfs3.may_repeat,
-            None => cx.client().is_ok_and(|client| client.may_retransmit(cx.server.now())),
-        }
     }
 
     /// Whether an earlier attempt with this evidence is on record.
@@ -105,9 +98,9 @@ impl NonIdempotentCall {
         let (client, digest) = (self.client, self.digest_with(evidence));
         // An NFSv3 record includes the transaction ID, so it matches only retransmissions of one call.
         let was_done = witness.take_abandoned(client, digest)
-            || self.may_be_retransmitted(cx)
+            || cx.peer.may_retry(cx.server.now())
                 && witness.was_recorded(client, digest).await
-                && (client == WITHOUT_SESSION || witness.use_once(client, digest));
+                && (cx.peer.is_nfs3() || witness.use_once(client, digest));
         if was_done {
             cx.server.metrics.repeated.increment(1);
             tracing::info!(client = %cx.caller.address, "retransmitted call was already executed");
@@ -132,9 +125,9 @@ impl NonIdempotentCall {
         match result {
             Err(Status::Delay) if !admission::permit(cx).is_valid() => witness.record_abandoned(self.client, digest),
             // This was the retry of any earlier attempt, whose record must not excuse a later call.
-            Ok(_) if self.client != WITHOUT_SESSION => {
+            Ok(_) if !cx.peer.is_nfs3() => {
                 witness.take_abandoned(self.client, digest);
-                if self.may_be_retransmitted(cx) {
+                if cx.peer.may_retry(cx.server.now()) {
                     witness.use_once(self.client, digest);
                 }
             }

@@ -23,7 +23,7 @@ fn validate(cx: &Context<'_>, args: &GetAttrArgs) -> Result<Bitmap, Status> {
     if !args.attributes.intersection(&WRITE_ONLY).is_empty() {
         return Err(Status::Inval);
     }
-    Ok(args.attributes.intersection(&attributes::readable(cx.minor_version)))
+    Ok(args.attributes.intersection(&attributes::readable(cx.peer.minor_version())))
 }
 
 pub(crate) fn run_now(cx: &Context<'_>, args: &GetAttrArgs) -> FastResult<Fattr> {
@@ -137,6 +137,6 @@ pub(super) async fn encode(cx: &Context<'_>, mask: &Bitmap) -> Result<Fattr, Sta
             attributes::with_space(namespace, file, &attrs, mask, lease, cx.caller).await?
         }
     };
-    attributes::restrict_to_version(cx.minor_version, &mut attrs);
+    attributes::restrict_to_version(cx.peer.minor_version(), &mut attrs);
     Ok(attrs.to_fattr(mask))
 }

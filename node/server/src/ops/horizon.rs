@@ -8,13 +8,13 @@ use std::time::Instant;
 use forebay_proto::nfs4::Status;
 use forebay_vfs::{SourceError, volume::caching::CachingVolume};
 
-use super::{Context, lock_holders::client_ids};
+use super::Context;
 use crate::files::ExportObject;
 
 /// Moves the caller's horizon in an export to now. An NFSv3 client may make its next call at any node.
 pub(super) async fn advance(cx: &Context<'_>, node: &ExportObject) {
     cx.with_traffic(|traffic| traffic.horizons.advance(node.export.id(), Instant::now()));
-    if cx.session.is_none() {
+    if cx.peer.is_nfs3() {
         cx.server.locks().pass_horizon(cx.caller.address, &node.export.name).await;
     }
 }
@@ -22,27 +22,26 @@ pub(super) async fn advance(cx: &Context<'_>, node: &ExportObject) {
 /// The current object's cache and the caller's horizon, if the object predates that.
 fn overdue<'a>(cx: &'a Context<'_>) -> Option<(&'a dyn CachingVolume, Instant)> {
     let node = cx.file().ok()?;
-    let inherited = cx.session.as_ref().and_then(|session| session.client.horizon.get().copied());
-    let horizon = cx.with_traffic(|traffic| traffic.horizons.of(node.export.id())).max(inherited)?;
+    let horizon = cx.with_traffic(|traffic| traffic.horizons.of(node.export.id())).max(cx.peer.inherited_horizon())?;
     node.volume().as_cache().filter(|cache| cache.predates(&*node.file, horizon)).map(|cache| (cache, horizon))
 }
 
 /// Whether the current object must be [revalidated](revalidate) for the caller.
 #[inline]
-pub(crate) fn is_overdue(cx: &Context<'_>) -> bool {
+pub(super) fn is_overdue(cx: &Context<'_>) -> bool {
     overdue(cx).is_some()
 }
 
 /// Whether an open of the current object, or of a name in it, asks the source anyway.
-pub(crate) fn is_checked(cx: &Context<'_>) -> bool {
+pub(super) fn is_checked(cx: &Context<'_>) -> bool {
     cx.file().is_ok_and(|node| node.checking_cache().is_some())
 }
 
 /// Errors other than an outage are left to the operation.
-pub(crate) async fn revalidate(cx: &Context<'_>) -> Result<(), Status> {
+pub(super) async fn revalidate(cx: &Context<'_>) -> Result<(), Status> {
     let (Some((cache, horizon)), Ok(node)) = (overdue(cx), cx.file()) else { return Ok(()) };
     let has_locks =
-        || cx.server.plane.read(|state| client_ids(cx, state).into_iter().any(|id| state.locks.excludes_any(id)));
+        || cx.server.plane.read(|state| cx.holder_ids(state).into_iter().any(|id| state.locks.excludes_any(id)));
     let may_be_stale = || cache.lock_policy().serves_stale && !has_locks();
     if cache.is_source_down() && may_be_stale() {
         return Ok(());

@@ -21,12 +21,11 @@ mod exclusive;
 mod failover_replay;
 pub mod getattr;
 pub mod getfh;
-pub(crate) mod horizon;
+mod horizon;
 pub mod io_advise;
 pub mod layouts;
 pub mod link;
 pub mod lock;
-pub(crate) mod lock_holders;
 pub(crate) mod lock_revalidation;
 pub mod lockt;
 pub mod locku;
@@ -55,12 +54,14 @@ pub mod write;
 pub mod xattr;
 
 mod context;
+mod peer;
 mod unlink;
 
-pub use context::{Context, WithoutSession};
+pub use context::Context;
 pub(crate) use context::{OutOfLine, RESULT_OVERHEAD};
 use forebay_proto::nfs4::{Stateid, Status, open as share};
 use forebay_vfs::{FileKind, Time};
+pub use peer::{Peer, Retry};
 
 use crate::files::{ExportObject, Node};
 

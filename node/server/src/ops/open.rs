@@ -384,8 +384,7 @@ pub(super) async fn create(
     }
     let now = wall_clock();
     let marked = verifier.map(|verifier| {
-        let mark =
-            Mark::new(verifier, cx.client().map_or_else(|_| super::exclusive::host_digest(cx), |client| client.digest));
+        let mark = Mark::new(verifier, cx.peer.digest(cx.caller.machine()));
         (mark, mark.atime(now))
     });
     if let Some((_, atime)) = marked {

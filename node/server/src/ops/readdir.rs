@@ -76,7 +76,7 @@ async fn list(cx: &Context<'_>, args: &ReadDirArgs) -> Result<(Bytes, bool), Sta
     let space_left = args.max_count.min(cx.payload_room()) as usize;
     let mut listing = Listing {
         cx,
-        mask: args.attributes.intersection(&attributes::readable(cx.minor_version)),
+        mask: args.attributes.intersection(&attributes::readable(cx.peer.minor_version())),
         space_left: space_left.checked_sub(REPLY_OVERHEAD).ok_or(Status::TooSmall)?,
         entries: Writer::new(),
         bitmap: encode_bitmap(Bitmap::EMPTY),
@@ -264,7 +264,7 @@ impl Listing<'_, '_> {
         let want_files = !self.mask.is_subset_of(&attributes::FROM_DIRECTORY);
         let detail = match want_files {
             true if self.mask.has(KNOWS_REMOVED) => Detail::Stateless(Stateless::Cache),
-            true if cx.session.is_none() => Detail::Stateless(super::stateless::nfs3_sender(cx)),
+            true if cx.peer.is_nfs3() => Detail::Stateless(super::stateless::nfs3_sender(cx)),
             true => Detail::Objects,
             false => Detail::Names,
         };

@@ -29,7 +29,7 @@ pub fn bind(cx: &Context<'_>, args: &BindConnArgs) -> Result<BindConnOk, Status>
     };
     match cx.callbacks {
         _ if matches!(args.direction, ChannelFromClient::Fore) => {}
-        Some(callbacks) => session.bind(callbacks, cx.minor_version),
+        Some(callbacks) => session.bind(callbacks, cx.peer.minor_version()),
         None => session.back.set_unreachable(),
     }
     Ok(BindConnOk { session: args.session, direction, use_rdma: false })
@@ -44,14 +44,14 @@ pub(crate) fn backchannel(cx: &Context<'_>, args: &BackchannelCtlArgs) -> Result
 }
 
 pub fn destroy(cx: &Context<'_>, args: &DestroySessionArgs) -> Result<(), Status> {
-    let own = cx.session.as_ref().is_some_and(|session| session.id == args.session);
-    if own && !cx.last {
+    let own = cx.peer.slot().filter(|(session, _)| session.id == args.session).map(|(_, slot)| slot);
+    if own.is_some() && !cx.last {
         return Err(Status::NotOnlyOp);
     }
     let session = cx.server.sessions.find(&args.session)?;
     cx.server.clients.lock().check_destroy(session.client.id, cx.principal())?;
     // Running calls would reply into a destroyed session.
-    if session.busy(own.then_some(cx.slot)) {
+    if session.busy(own) {
         return Err(Status::Delay);
     }
     cx.server.sessions.remove(&args.session).ok_or(Status::BadSession)?;

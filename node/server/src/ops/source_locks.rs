@@ -10,10 +10,7 @@ use forebay_meta::{
 use forebay_proto::nfs4::{Stateid, Status};
 use forebay_vfs::SourceError;
 
-use super::{
-    Context, horizon,
-    lock_holders::{client_ids, host_ids},
-};
+use super::{Context, Peer, horizon};
 use crate::{
     cluster_state::locks::to_conflict,
     files::ExportObject,
@@ -110,16 +107,16 @@ pub(super) async fn fenced<T>(
     let file = FileKey::of_digest(node.key().0);
     let excludes = |state: &State| {
         state.locks.mirror(file).is_some()
-            && client_ids(cx, state).into_iter().any(|id| state.locks.excludes_at_source(file, id))
+            && cx.holder_ids(state).into_iter().any(|id| state.locks.excludes_at_source(file, id))
     };
     // A lock that has ended since the call was authorised would otherwise leave its change without a fence.
     let checked = pin!(async {
-        let is_lost = |state: &State| host_ids(cx, state).into_iter().any(|id| state.hosts().is_revoked(id, file));
-        match cx.client() {
-            Ok(client) if !cx.server.has_client(client) => return Err(Status::Delay),
-            Ok(_) => check_stateid(cx, &cx.stateid(stateid)?)?,
-            Err(_) if cx.server.plane.read(is_lost) => return Err(Status::Io),
-            Err(_) => {}
+        let is_lost = |state: &State| cx.holder_ids(state).into_iter().any(|id| state.hosts().is_revoked(id, file));
+        match cx.peer {
+            Peer::Nfs4 { .. } if !cx.server.has_client(cx.client()?) => return Err(Status::Delay),
+            Peer::Nfs4 { .. } => check_stateid(cx, &cx.stateid(stateid)?)?,
+            Peer::Nfs3 { .. } if cx.server.plane.read(is_lost) => return Err(Status::Io),
+            Peer::Nfs3 { .. } => {}
         }
         change.await
     });

@@ -6,7 +6,6 @@ use std::time::Instant;
 use forebay_proto::nfs4::Status;
 use forebay_vfs::{
     FileKind,
-    remote::MACHINE_NAME,
     volume::caching::{Stateless, StatelessCall, StatelessOpen},
 };
 
@@ -18,7 +17,7 @@ use crate::{
 
 /// What the sender of an NFSv3 call is. Another cache takes the attributes in any reply for a validation.
 pub(crate) fn nfs3_sender(cx: &Context<'_>) -> Stateless {
-    if cx.caller.machine_name() == MACHINE_NAME.as_bytes() { Stateless::Cache } else { Stateless::Nfs3 }
+    if cx.caller.machine().is_cache() { Stateless::Cache } else { Stateless::Nfs3 }
 }
 
 /// Revalidates an object for a GETATTR that may open it.

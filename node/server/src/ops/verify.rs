@@ -10,7 +10,7 @@ pub async fn run(cx: &Context<'_>, args: &VerifyArgs) -> Result<bool, Status> {
     if mask.has(Attr::RdattrError) || mask.has(Attr::TimeAccessSet) || mask.has(Attr::TimeModifySet) {
         return Err(Status::Inval);
     }
-    if !mask.is_subset_of(&attributes::readable(cx.minor_version)) {
+    if !mask.is_subset_of(&attributes::readable(cx.peer.minor_version())) {
         return Err(Status::AttrNotSupp);
     }
     // Reading the values proves that they are well-formed; comparing them needs only the bytes.

@@ -33,7 +33,8 @@ impl Callers {
         if matches!(caller.credential, Credential::Vouched(_)) {
             return;
         }
-        let (address, name) = (caller.address.to_canonical(), caller.machine_name());
+        let machine = caller.machine();
+        let (address, name) = (machine.address, machine.name());
         let mark = xxh3_64_with_seed(name, self.round.load(Ordering::Relaxed));
         if last.load(Ordering::Relaxed) != mark {
             last.store(mark, Ordering::Relaxed);

@@ -23,8 +23,15 @@ const REPLY_TTL: Duration = Duration::from_secs(180);
 pub struct CallId {
     pub address: IpAddr,
     pub xid: u32,
-    /// A hash of the procedure and the arguments.
+    /// A hash of the XID, the procedure and the arguments. Nodes of two releases compare those of NLM calls.
     pub digest: u64,
+}
+
+impl CallId {
+    pub(crate) fn new(address: IpAddr, (xid, procedure): (u32, u32), arguments: &[u8]) -> Self {
+        let digest = xxhash_rust::xxh3::xxh3_64_with_seed(arguments, u64::from(xid) << 32 | u64::from(procedure));
+        Self { address, xid, digest }
+    }
 }
 
 type Reply = Arc<OnceCell<Encoded>>;

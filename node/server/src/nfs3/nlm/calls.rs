@@ -67,7 +67,7 @@ pub(super) fn owner_digest(address: IpAddr, call: &Call) -> u64 {
 }
 
 pub(super) async fn run(cx: &mut Context<'_>, (arrival, turn): (Arrival, Turn), call: Call) -> Option<Reply> {
-    cx.record_usage(0, Usage { operations: 1, ..Usage::default() }, (Duration::ZERO, Status::Ok));
+    cx.record_usage(Usage { operations: 1, ..Usage::default() }, (Duration::ZERO, Status::Ok));
     let subject = match &call {
         Call::Test(args) => Some(("LOCKT", &args.region)),
         Call::Lock(args) | Call::NonMonitoredLock(args) => Some(("LOCK", &args.region)),

@@ -1,17 +1,11 @@
 //! Which host and which lock-owner a call comes from.
-//!
-//! A host is an address and the caller name of its NLM calls. NFS calls have only the machine name of their credentials.
-//! Linux sends the same in both. Where they differ, the host's record has both, as `CALLER (MACHINE)`.
 
 use std::{net::IpAddr, sync::atomic::Ordering};
 
-use forebay_meta::state::{Bytes, FileKey, Host, HostName, Hosts, State, StateOwner};
+use forebay_meta::state::{Bytes, FileKey, Host, HostName, Hosts, StateOwner};
 use forebay_proto::nfs3::nlm::Region;
 
-use crate::ops::{Context, lock_holders::names};
-
-/// The limit of the metadata store.
-const NAME_MAX: usize = 255;
+use crate::{files::machine::names, ops::Context};
 
 /// How a call has arrived.
 #[derive(Clone, Copy, Debug)]
@@ -25,21 +19,8 @@ pub(super) struct Arrival {
     pub(super) is_floating: bool,
 }
 
-fn host_name(state: &State, address: IpAddr, caller: &[u8], machine: &[u8]) -> HostName {
-    let plain = (address, caller.into());
-    if state.hosts().id(&plain).is_some() {
-        return plain;
-    }
-    match state.hosts().at(address).find(|(_, host)| names(host).0 == caller) {
-        Some((_, host)) => host.name.clone(),
-        None if machine.is_empty() || machine == caller || caller.len() + machine.len() + 3 > NAME_MAX => plain,
-        None => (address, Bytes([caller, b" (", machine, b")"].concat())),
-    }
-}
-
 pub(super) fn host_of(cx: &Context<'_>, region: &Region) -> HostName {
-    let (address, machine) = (cx.caller.address.to_canonical(), cx.caller.machine_name());
-    cx.server.plane.read(|state| host_name(state, address, &region.caller_name, machine))
+    cx.server.plane.read(|state| cx.caller.machine().host_name(state.hosts(), &region.caller_name))
 }
 
 /// The lock-owner of a call. Its client ID is 0 until the host has a record.

@@ -18,7 +18,6 @@ use forebay_proto::{
     rpc::{self, AcceptStatus, ReplyHeader},
     xdr::{Encoded, Writer},
 };
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{Origin, Sender};
 use crate::{files::Caller, server::Server, state::drc::CallId};
@@ -40,7 +39,7 @@ pub(super) async fn handle(
     }
     let (xid, is_asynchronous) = (call.header.xid, (6..=9).contains(&call.header.procedure));
     let procedure = call.header.procedure - if is_asynchronous { ASYNCHRONOUS } else { 0 };
-    let digest = xxh3_64_with_seed(&call.arguments.clone().rest(), u64::from(xid) << 32 | u64::from(procedure));
+    let id = CallId::new(sender.address, (xid, procedure), call.arguments.rest_slice());
     let request = match Call::decode(procedure, &mut call.arguments.clone()) {
         Some(Ok(Call::Granted(_))) | None => return Some(refusal::reply(call)),
         Some(Ok(request)) => request,
@@ -49,7 +48,7 @@ pub(super) async fn handle(
     server.metrics.nfs3_calls.increment(1);
     let load = origin.map(|(load, _)| load);
     let arrival = identity::Arrival {
-        digest,
+        digest: id.digest,
         owner: calls::owner_digest(sender.address, &request),
         may_repeat: load.is_none_or(|load| load.count_lock_call() < RETRANSMISSIONS_MAX),
         local: load.and_then(|load| load.local.get().copied()).unwrap_or(IpAddr::from([0; 4])),
@@ -71,5 +70,5 @@ pub(super) async fn handle(
         }
         Some(writer.finish())
     };
-    server.nlm.replies.try_once(CallId { address, xid, digest }, Box::pin(run)).await
+    server.nlm.replies.try_once(id, Box::pin(run)).await
 }

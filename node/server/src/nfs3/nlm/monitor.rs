@@ -27,7 +27,8 @@ use super::{
     identity,
 };
 use crate::{
-    ops::{Context, lock_holders},
+    files::machine,
+    ops::Context,
     server::Server,
     state::{callers::Heard, nfs3_locks::is_listed_by},
 };
@@ -265,7 +266,7 @@ impl Monitor {
             self.active.retain(|id| state.has_host_state(*id));
             let due = state.hosts().iter().filter_map(|(id, host)| {
                 let names = heard.get(&host.name.0);
-                if names.is_some_and(|names| names.iter().any(|name| lock_holders::is_named(host, name))) {
+                if names.is_some_and(|names| names.iter().any(|name| machine::is_named(host, name))) {
                     self.active.insert(id);
                 }
                 let is_heard = self.active.contains(&id);
@@ -381,7 +382,7 @@ pub(super) async fn confirm(server: &Server, id: u64) -> Result<(), Status> {
 /// Fails with IO if the caller has lost a lock of the current file, which NLM has no other way to tell it.
 pub(crate) async fn check_write(cx: &Context<'_>) -> Result<(), Status> {
     let Ok(node) = cx.file() else { return Ok(()) };
-    for id in cx.server.plane.read(|state| lock_holders::host_ids(cx, state)) {
+    for id in cx.server.plane.read(|state| cx.holder_ids(state)) {
         confirm(cx.server, id).await?;
         if cx.server.plane.read(|state| state.hosts().is_revoked(id, FileKey::of_digest(node.key().0))) {
             return Err(Status::Io);

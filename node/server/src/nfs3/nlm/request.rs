@@ -90,7 +90,7 @@ impl Request {
         region: &Region,
         exclusive: bool,
     ) -> Result<Self, Status> {
-        object::resolve_as(cx, &region.file, false).await?;
+        object::resolve_for(cx, &region.file, admission::Demand::Use).await?;
         let node = ops::regular(cx.file()?)?.clone();
         ops::authorize_by_permission(cx, &node, open::ACCESS_READ).await?;
         let (host, lock) = wanted(cx, arrival, (region, exclusive), FileKey::of_digest(node.key().0))?;

@@ -152,7 +152,7 @@ async fn grant_by_callback(server: &Weak<Server>, caller: &Caller, mut waiter: W
         if !waiter.is_due(&server) {
             continue;
         }
-        let mut cx = Context::new(&server, caller, 1);
+        let mut cx = Context::new(&server, caller, crate::ops::Peer::Nfs3 { retry: None });
         cx.term = term;
         let connect = async |local| callback::find(caller.address, Some(local), callback::LOCKD).await;
         // Connect first, so that no lock is acquired for a client that is gone.
