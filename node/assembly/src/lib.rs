@@ -36,7 +36,10 @@ use forebay_recovery::{
     Contacts, Recovery, Request, Restart,
     backup::{keys::Keys, scheduler::BackupScheduler},
 };
-use forebay_server::{front::listener, server::Server};
+use forebay_server::{
+    front::listener::{self, Listener},
+    server::Server,
+};
 use forebay_telemetry::trace::export::Exporter;
 use futures_util::future::{BoxFuture, OptionFuture};
 use parking_lot::Mutex;
@@ -183,12 +186,11 @@ async fn assemble(
     let (server, network, transfers, exports) = match &cluster {
         None => {
             let network = Arc::new(RemoteSources::new(storage, None));
-            let server = nfs_server::start_standalone(&settings, metadata, &network).await?;
+            let server = nfs_server::start_standalone(&settings, platform.dialer(), metadata, &network).await?;
             (server.clone(), network.clone(), None, Exports::standalone(&settings.exports, server, network))
         }
         Some(cluster) => {
-            let (server, network) =
-                nfs_server::start_in_cluster(&settings, cluster, storage, platform.chunk_peers(cluster))?;
+            let (server, network) = nfs_server::start_in_cluster(&settings, cluster, storage, &**platform)?;
             let transfers = storage::serve_peers(cluster, &**platform, &network);
             if let Some((fleet, transfers)) = fleet.clone().zip(transfers.clone().filter(|it| it.has_store())) {
                 cluster.run(storage::copy_out_when_at_risk(fleet, transfers));
@@ -207,10 +209,10 @@ async fn assemble(
         let hint = if is_taken { "; stop the other NFS server (nfs-server.service), or use --listen" } else { "" };
         anyhow::anyhow!("cannot serve NFS on {}: {error}{hint}", settings.listen)
     })?;
-    let nfs = socket.as_ref().map_or(Ok(settings.listen), |socket| socket.local_addr())?;
-    let (mount_socket, datagrams) = match socket.as_ref().filter(|_| settings.nfs3) {
-        Some(_) => portmapper::bind_mount(&settings, nfs)?,
-        None => (None, None),
+    let nfs = socket.local_addr()?;
+    let (mount_socket, datagrams) = match socket {
+        Listener::Tcp(_) if settings.nfs3 => portmapper::bind_mount(&settings, nfs)?,
+        _ => (None, None),
     };
     let (health, pool) = (Arc::new(Health::default()), &settings.floating_addresses);
     let float = |it: &Arc<Cluster>| Floating::open(pool, nfs.port(), it, server.clone(), health.clone(), fleet.clone());
@@ -244,12 +246,7 @@ async fn assemble(
     let (proxies, stop) = (settings.trusted_proxies, stop_listening.clone());
     listener.spawn(async move {
         let mount = mount_socket.map(|socket| listener::serve_mount(&proxies, server.clone(), socket, stop.clone()));
-        match socket {
-            Some(socket) => {
-                tokio::join!(listener::serve_behind(&proxies, server, socket, stop), OptionFuture::from(mount));
-            }
-            None => stop.cancelled().await,
-        }
+        tokio::join!(listener::serve_behind(&proxies, server, socket, stop), OptionFuture::from(mount));
     });
     listener.close();
     Ok(Node {

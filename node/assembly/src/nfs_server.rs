@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use forebay_cache::ChunkPeers;
+use forebay_client::socket::Dialer;
 use forebay_cluster::{
     control::ThisNode,
     membership::Cluster,
@@ -24,6 +24,7 @@ use forebay_server::{
 /// Builds the server of a standalone node, with the configured exports.
 pub(super) async fn start_standalone(
     settings: &Settings,
+    dialer: Dialer,
     metadata: MetadataStore,
     network: &Arc<RemoteSources>,
 ) -> anyhow::Result<Arc<Server>> {
@@ -35,7 +36,7 @@ pub(super) async fn start_standalone(
     }
     let home = Server::begin_epoch(&metadata).await?;
     let security = security(settings, network.id_map(), home.epoch, None)?;
-    Ok(Server::standalone(opened, metadata, home, options(settings), security)?)
+    Ok(Server::standalone(opened, metadata, home, options(settings, dialer), security)?)
 }
 
 /// Builds the server of a cluster node, and its sources. It has no exports until [`forebay_exports::Exports`] applies the
@@ -44,21 +45,24 @@ pub(super) fn start_in_cluster(
     settings: &Settings,
     cluster: &Cluster,
     storage: Storage,
-    chunks: Arc<dyn ChunkPeers>,
+    platform: &dyn crate::Platform,
 ) -> anyhow::Result<(Arc<Server>, Arc<RemoteSources>)> {
     let security = security(settings, &storage.client.ids, cluster.epoch, Some(cluster))?;
     let clients = settings.cluster.as_ref().and_then(|cluster| cluster.clients);
     let client_address = clients.and_then(|clients| client_address(clients, cluster, settings.listen));
     let parts = |host| {
         let coherence = Coherence::begin(cluster, host);
-        let services = ClusterServices { me: cluster.me, coherence: coherence.clone(), chunks };
+        let services =
+            ClusterServices { me: cluster.me, coherence: coherence.clone(), chunks: platform.chunk_peers(cluster) };
         let sources = Arc::new(RemoteSources::new(storage, Some(services)));
         ClusterParts { sources, registry: coherence, links: encryption::links(cluster), client_address }
     };
-    Ok(Server::in_cluster(cluster, options(settings), security, parts, |fencing| cluster.run(fencing))?)
+    Ok(Server::in_cluster(cluster, options(settings, platform.dialer()), security, parts, |fencing| {
+        cluster.run(fencing)
+    })?)
 }
 
-fn options(settings: &Settings) -> ServerOptions {
+fn options(settings: &Settings, dialer: Dialer) -> ServerOptions {
     ServerOptions {
         lease: settings.lease,
         grace: settings.grace,
@@ -70,6 +74,7 @@ fn options(settings: &Settings) -> ServerOptions {
         has_balancer: settings.stated.has_balancer,
         client_limits: settings.client_limits,
         memory_bytes: memory_budget(settings.cache.ram, memory_limit::own_memory_limit()),
+        dialer,
         ..ServerOptions::default()
     }
 }

@@ -12,8 +12,7 @@ use forebay_cluster::{
 use forebay_exports::source::backends::{Backends, ThisMachine};
 use forebay_meta::state::Identity;
 use forebay_recovery::Recovery;
-use forebay_server::front::listener;
-use tokio::net::TcpListener;
+use forebay_server::front::listener::{self, Listener};
 
 #[async_trait]
 pub trait Platform: Backends {
@@ -35,8 +34,8 @@ pub trait Platform: Backends {
 
     fn serve_chunks(&self, cluster: &Cluster, chunks: Arc<ChunkService>);
 
-    /// The socket for NFS. `None` if clients need none.
-    fn listen(&self, address: SocketAddr) -> io::Result<Option<TcpListener>>;
+    /// The socket for NFS.
+    fn listen(&self, address: SocketAddr) -> io::Result<Listener>;
 }
 
 #[async_trait]
@@ -66,7 +65,7 @@ impl Platform for ThisMachine {
         cluster.serve_chunks(chunks);
     }
 
-    fn listen(&self, address: SocketAddr) -> io::Result<Option<TcpListener>> {
-        listener::bind(address).map(Some)
+    fn listen(&self, address: SocketAddr) -> io::Result<Listener> {
+        listener::bind(address).map(Listener::Tcp)
     }
 }

@@ -25,7 +25,10 @@ use tokio::{
     task::AbortHandle,
 };
 
-use crate::encrypted;
+use crate::{
+    encrypted,
+    socket::{Socket, WriteHalf},
+};
 
 /// Maximum size of a reply record: a full READ with its headers, plus a margin for servers that send more.
 const REPLY_MAX: u32 = 8 << 20;
@@ -54,10 +57,6 @@ pub enum CallError {
         status: forebay_proto::nfs4::Status,
     },
 }
-
-/// The write half of a connection.
-trait WriteHalf: AsyncWrite + std::fmt::Debug + Send + Unpin {}
-impl<T: AsyncWrite + std::fmt::Debug + Send + Unpin> WriteHalf for T {}
 
 #[derive(Debug)]
 struct Output {
@@ -95,9 +94,10 @@ impl Connection {
         Self::over(TcpStream::connect(address).await?, credential)
     }
 
-    /// Like [`Connection::connect`], on an established TCP stream.
-    pub fn over(stream: TcpStream, credential: Credential) -> io::Result<Self> {
-        stream.set_nodelay(true)?;
+    /// Like [`Connection::connect`], on an established connection.
+    pub fn over(stream: impl Into<Socket>, credential: Credential) -> io::Result<Self> {
+        let stream = stream.into();
+        stream.tcp().into_iter().try_for_each(|tcp| tcp.set_nodelay(true))?;
         let (reader, writer) = stream.into_split();
         Ok(Self::from_halves(reader, writer, credential))
     }

@@ -9,10 +9,7 @@ use forebay_proto::{
     xdr::{Encoded, Writer},
 };
 use rustls::{ClientConfig, pki_types::ServerName};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt, BufReader},
-    net::TcpStream,
-};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 /// Maximum size of a reply that [`round_trip`] accepts, ample for the AUTH_TLS probe.
@@ -26,12 +23,12 @@ const VERIFIER_AT: usize = 20;
 ///
 /// # Errors
 /// The server does not support TLS, or either side rejects the other's certificate.
-pub async fn upgrade(
-    mut tcp: TcpStream,
+pub async fn upgrade<S: AsyncRead + AsyncWrite + Unpin>(
+    mut tcp: S,
     (program, version): (u32, u32),
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
-) -> io::Result<TlsStream<BufReader<TcpStream>>> {
+) -> io::Result<TlsStream<BufReader<S>>> {
     let credential = Credential::Other(AuthFlavor::TLS, Bytes::new());
     let header = CallHeader { xid: 0, program, version, procedure: PROC_NULL, credential };
     let mut writer = Writer::new();
@@ -47,17 +44,17 @@ pub async fn upgrade(
 ///
 /// # Errors
 /// The handshake fails, for example because a certificate is rejected.
-pub async fn handshake(
-    tcp: TcpStream,
+pub async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
+    tcp: S,
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
-) -> io::Result<TlsStream<BufReader<TcpStream>>> {
+) -> io::Result<TlsStream<BufReader<S>>> {
     // Without this buffer rustls reads 4 KiB at a time.
     TlsConnector::from(config).connect(name, BufReader::with_capacity(READ_BYTES, tcp)).await
 }
 
 /// Sends one call on an otherwise idle connection and returns the whole reply record.
-pub async fn round_trip(tcp: &mut TcpStream, call: &Encoded) -> io::Result<Bytes> {
+pub async fn round_trip(tcp: &mut (impl AsyncRead + AsyncWrite + Unpin), call: &Encoded) -> io::Result<Bytes> {
     let mut bytes = marker(call.len()).to_vec();
     bytes.extend_from_slice(&call.to_bytes());
     tcp.write_all(&bytes).await?;

@@ -8,6 +8,7 @@ mod connection;
 pub mod encrypted;
 pub mod layouts;
 mod session;
+pub mod socket;
 
 pub use back_channel::BackChannel;
 pub use connection::{CallError, Connection, compound_record, compound_reply};

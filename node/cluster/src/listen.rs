@@ -13,6 +13,22 @@ use tokio_util::sync::CancellationToken;
 /// The idle time of a connection between nodes before its first keepalive probe.
 const KEEPALIVE: Duration = Duration::from_secs(15);
 
+/// A source of connections.
+pub trait Accept: Send {
+    type Stream: Send;
+
+    /// Cancel-safe. Also returns the peer's address.
+    fn next(&mut self) -> impl Future<Output = io::Result<(Self::Stream, SocketAddr)>> + Send;
+}
+
+impl Accept for TcpListener {
+    type Stream = TcpStream;
+
+    async fn next(&mut self) -> io::Result<(TcpStream, SocketAddr)> {
+        self.accept().await
+    }
+}
+
 /// Settings of an accept loop.
 #[derive(Clone, Copy, Debug)]
 pub struct Acceptor {
@@ -35,11 +51,11 @@ impl Acceptor {
 
     /// Accepts connections until `drain` is cancelled, then waits up to `self.drain` for them to finish. `on_accept`
     /// returns the future that serves a connection, or `None` to close it.
-    pub async fn run<S: Future<Output = ()> + Send + 'static>(
+    pub async fn run<L: Accept, S: Future<Output = ()> + Send + 'static>(
         self,
-        listener: TcpListener,
+        mut listener: L,
         drain: CancellationToken,
-        mut on_accept: impl FnMut(TcpStream, SocketAddr) -> Option<S>,
+        mut on_accept: impl FnMut(L::Stream, SocketAddr) -> Option<S>,
     ) {
         let peer_kind = self.whose;
         let log_failure = |result: Result<(), JoinError>| {
@@ -50,7 +66,7 @@ impl Acceptor {
         let mut connections = JoinSet::new();
         loop {
             tokio::select! {
-                accepted = listener.accept(), if connections.len() < self.connections_max => match accepted {
+                accepted = listener.next(), if connections.len() < self.connections_max => match accepted {
                     Ok((stream, address)) => {
                         if let Some(connection) = on_accept(stream, address) {
                             connections.spawn(connection);

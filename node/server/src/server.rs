@@ -24,6 +24,7 @@ use std::{
 
 pub(crate) use self::services::ClusterServices;
 pub use self::services::Security;
+use forebay_client::socket::Dialer;
 pub use forebay_cluster::options::Failover;
 use forebay_idmap::IdMap;
 use forebay_meta::{
@@ -68,7 +69,7 @@ use crate::{
 const NODE: NodeId = NodeId(1);
 
 /// The options of the NFS server.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct ServerOptions {
     /// The client lease. After it expires, other clients may take over conflicting state.
     pub lease: Duration,
@@ -90,6 +91,8 @@ pub struct ServerOptions {
     pub client_limits: Limits,
     /// The memory for calls and replies; see [`memory_budget`](crate::memory_budget).
     pub memory_bytes: usize,
+    /// Opens relay links, and connections to the daemons of NFSv3 clients.
+    pub dialer: Dialer,
 }
 
 impl ServerOptions {
@@ -114,6 +117,7 @@ impl Default for ServerOptions {
             has_balancer: Some(true),
             client_limits: Limits::default(),
             memory_bytes: crate::memory::BUDGET_DEFAULT,
+            dialer: Dialer::default(),
         }
     }
 }
@@ -239,7 +243,6 @@ impl Server {
             metrics: Arc::new(NfsMetrics::new()),
             plane: metadata,
             identity,
-            options,
             grace,
             lifecycle: Mutex::default(),
             adoption_ended: tokio::sync::Notify::new(),
@@ -272,6 +275,7 @@ impl Server {
             epoch,
             next_session: AtomicU64::new(1),
             write_verifier: AtomicU64::new(seed),
+            options,
         }))
     }
 

@@ -10,6 +10,7 @@ use std::{
 };
 
 use async_trait::async_trait;
+use forebay_client::socket::{Dialer, Socket};
 use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
@@ -101,17 +102,23 @@ impl Resolver {
 }
 
 /// Connects; from a reserved port if `reserved` and the process may use one.
-pub(crate) async fn connect(address: SocketAddr, reserved: bool, limit: Duration) -> io::Result<TcpStream> {
-    connect_from(None, address, reserved, limit).await
+pub(crate) async fn connect(
+    dialer: &Dialer,
+    address: SocketAddr,
+    reserved: bool,
+    limit: Duration,
+) -> io::Result<Socket> {
+    connect_from(dialer, None, address, reserved, limit).await
 }
 
 /// As [`connect`], from the local port of a connection that has just been closed, unless another socket has taken it.
 pub(crate) async fn connect_from(
+    dialer: &Dialer,
     port: Option<u16>,
     address: SocketAddr,
     reserved: bool,
     limit: Duration,
-) -> io::Result<TcpStream> {
+) -> io::Result<Socket> {
     let connecting = async {
         for port in port.into_iter().cycle().take(REUSE_TRIES) {
             match bound_socket(address, port) {
@@ -128,9 +135,12 @@ pub(crate) async fn connect_from(
         }
         TcpStream::connect(address).await
     };
-    let stream = timeout(limit, connecting)
+    timeout(limit, dialer.connect(address, async { tune(connecting.await?) }))
         .await
-        .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "connection timed out"))??;
+        .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "connection timed out"))?
+}
+
+fn tune(stream: TcpStream) -> io::Result<TcpStream> {
     stream.set_nodelay(true)?;
     let keepalive =
         TcpKeepalive::new().with_time(Duration::from_secs(15)).with_interval(Duration::from_secs(5)).with_retries(3);
@@ -235,12 +245,12 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let found = Resolver::default().addresses("127.0.0.1", address.port(), None).await.unwrap();
         assert_eq!(found, [address]);
-        let stream = connect(address, true, Duration::from_secs(5)).await.unwrap();
+        let stream = connect(&Dialer::default(), address, true, Duration::from_secs(5)).await.unwrap();
         let port = stream.local_addr().unwrap().port();
         // Binding a reserved port needs root or a capability. The connection must succeed either way.
         let is_privileged = std::net::TcpListener::bind("127.0.0.1:664").is_ok();
         assert_eq!(RESERVED_PORTS.contains(&port), is_privileged, "port {port}");
-        let plain = connect(address, false, Duration::from_secs(5)).await.unwrap();
+        let plain = connect(&Dialer::default(), address, false, Duration::from_secs(5)).await.unwrap();
         assert!(!RESERVED_PORTS.contains(&plain.local_addr().unwrap().port()));
     }
 }

@@ -3,9 +3,9 @@
 use std::{fmt::Debug, sync::Arc};
 
 use async_trait::async_trait;
+use forebay_client::socket::Dialer;
 use forebay_meta::backup::{self, Seed};
 use forebay_store::{Cache, CacheOptions, OpenError, StoreOptions};
-use forebay_vfs::remote::RemoteSource;
 
 /// The default methods are those of a real machine.
 #[async_trait]
@@ -23,9 +23,9 @@ pub trait Backends: Debug + Send + Sync {
         opening.await.expect("opening a cache does not panic")
     }
 
-    /// A new source to use in place of a connection to a file server.
-    fn substitute_source(&self) -> Option<Arc<dyn RemoteSource>> {
-        None
+    /// Opens the connections of RPC: to file servers, to other nodes' NFS ports and to clients.
+    fn dialer(&self) -> Dialer {
+        Dialer::default()
     }
 
     /// How a restored replica is written.

@@ -132,9 +132,6 @@ impl Connections {
         counters: &Arc<SourceCounters>,
     ) -> Option<Arc<dyn RemoteSource>> {
         let server = address.server()?;
-        if let Some(source) = self.client.backends.substitute_source() {
-            return Some(source);
-        }
         let (scope, options) = (Scope::of_server(server), &export.remote);
         let encrypts = self.tls(options)?;
         let key = Key { scope, server: (server.host.clone(), server.port), options: connection_options(options) };
@@ -144,7 +141,7 @@ impl Connections {
             let connection = all.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
                 let position = self.fleet(server).map(|(_, me)| me.0);
                 Nfs3Connection::open(
-                    Nfs3Options { encrypts, ..nfs3_options(server, options) },
+                    Nfs3Options { encrypts, ..self.nfs3_options(server, options) },
                     counters.clone(),
                     position,
                 )
@@ -161,7 +158,7 @@ impl Connections {
             let index = (0..all.len()).find(is_free).unwrap_or(all.len());
             let options = Nfs4Options {
                 encrypts,
-                ..nfs4_options(server, options, self.owner(&self.own_name(), &key.scope, index))
+                ..self.nfs4_options(server, options, self.owner(&self.own_name(), &key.scope, index))
             };
             let member = self.fleet(server).map(|(metadata, node)| Member {
                 position: node.0,
@@ -172,6 +169,14 @@ impl Connections {
             connection
         });
         Some(Nfs4Source::on(connection, &server.path, counters.clone()))
+    }
+
+    fn nfs4_options(&self, server: &Server, options: &RemoteSettings, owner: String) -> Nfs4Options {
+        Nfs4Options { dialer: self.client.backends.dialer(), ..nfs4_options(server, options, owner) }
+    }
+
+    fn nfs3_options(&self, server: &Server, options: &RemoteSettings) -> Nfs3Options {
+        Nfs3Options { dialer: self.client.backends.dialer(), ..nfs3_options(server, options) }
     }
 
     /// This node, if its cluster spreads over a server's heads. An address is the same head for all nodes.
@@ -200,7 +205,7 @@ impl Connections {
         let options = |export: &ExportSettings| {
             let server = export.source.server()?;
             let encrypts = self.tls(&export.remote).filter(|_| accepts_connections(export))?;
-            Some(Nfs4Options { encrypts, connections: 1, ..nfs4_options(server, &export.remote, owner.clone()) })
+            Some(Nfs4Options { encrypts, connections: 1, ..self.nfs4_options(server, &export.remote, owner.clone()) })
         };
         let Some(own) = options(export) else { return vec![None; others.len()] };
         let connection = Nfs4Connection::open(own, Arc::default(), Arc::new(SourceCounters::new("")), None);
@@ -224,7 +229,7 @@ impl Connections {
         };
         let owner = format!("forebay {}{place} locks {name}", self.client.cluster);
         let options =
-            Nfs4Options { encrypts: self.tls(&export.remote)?, ..nfs4_options(server, &export.remote, owner) };
+            Nfs4Options { encrypts: self.tls(&export.remote)?, ..self.nfs4_options(server, &export.remote, owner) };
         Some(Nfs4LockServer::new(options, counters))
     }
 
@@ -236,7 +241,7 @@ impl Connections {
     ) -> Result<Vec<forebay_proto::nfs3::mount::ExportNode>, String> {
         let Some(server) = source.server() else { return Ok(Vec::new()) };
         let encrypts = self.tls(options).ok_or("TLS cannot be set up")?;
-        export_list(Nfs3Options { encrypts, ..nfs3_options(server, options) }).await
+        export_list(Nfs3Options { encrypts, ..self.nfs3_options(server, options) }).await
     }
 
     /// Destroys the sessions that `node`, or else a standalone node's predecessor, has at a server.
@@ -271,7 +276,7 @@ impl Connections {
         let encrypts = self.tls(options).ok_or(SourceError::UNSUPPORTED)?;
         let began = Instant::now();
         let (sole, counters) = (self.sole_connection(server, options), counters.clone());
-        let options = Nfs4Options { encrypts, ..nfs4_options(server, options, String::new()) };
+        let options = Nfs4Options { encrypts, ..self.nfs4_options(server, options, String::new()) };
         let used = self.client.metadata.as_ref().zip(node);
         let used = used.map(|(metadata, node)| metadata.read(|state| self.failures.heads(state, node, &owners)));
         match (sole, used.filter(|used| !used.is_empty())) {

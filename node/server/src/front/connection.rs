@@ -14,14 +14,12 @@ use std::{
 };
 
 use bytes::BytesMut;
+use forebay_client::socket::Socket;
 use forebay_proto::{limits::RECORD_MAX, rpc::RecordReader, xdr::Encoded};
 use forebay_telemetry::trace;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use rustls::ServerConfig;
-use tokio::{
-    net::TcpStream,
-    sync::{mpsc, watch},
-};
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -69,7 +67,7 @@ type Running<'a> = Pin<Box<dyn Future<Output = (Outcome, usize)> + Send + 'a>>;
 
 /// Serves a connection until the peer closes it or misbehaves, or until `drain` is cancelled and all calls are
 /// answered.
-pub async fn serve(server: Arc<Server>, stream: TcpStream, peer: std::net::SocketAddr, drain: CancellationToken) {
+pub async fn serve(server: Arc<Server>, stream: Socket, peer: std::net::SocketAddr, drain: CancellationToken) {
     server.metrics.connections.increment(1.0);
     // Tokens of its own spare the connection a lock that it would share with others at every wake-up.
     let drain = drain.child_token();

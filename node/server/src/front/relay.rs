@@ -24,6 +24,7 @@ use bytes::Bytes;
 use forebay_client::{
     Connection,
     encrypted::{handshake, round_trip},
+    socket::{Dialer, Socket},
 };
 use forebay_meta::state::NodeId;
 use forebay_proto::{
@@ -353,7 +354,9 @@ impl Relay {
             return Some(link.clone());
         }
         let has_reserved_port = self.load.has_reserved_port.load(Ordering::Relaxed);
-        let link = Arc::new(connect(&self::key(server), to, (client, has_reserved_port), tls_links).await?);
+        let link = Arc::new(
+            connect((&server.options.dialer, &self::key(server)), to, (client, has_reserved_port), tls_links).await?,
+        );
         let forwarding = forward_callbacks(link.calls(), Arc::downgrade(&link), self.callbacks.clone());
         let (all, this) = (Arc::downgrade(&self.links), Arc::downgrade(&link));
         tokio::spawn(async move {
@@ -459,20 +462,20 @@ struct Target {
 
 /// Connects to a node's NFS port and performs the relay handshake, over TLS if `tls_links` is given.
 async fn connect(
-    key: &hmac::Key,
+    (dialer, key): (&Dialer, &hmac::Key),
     to: Target,
     client: (&Client, bool),
     tls_links: Option<&Links>,
 ) -> Option<Connection> {
-    let tcp = timeout(CONNECT_TIMEOUT, TcpStream::connect(to.address)).await.ok()?.ok()?;
-    forebay_cluster::listen::tune(&tcp).ok()?;
+    let tcp = timeout(CONNECT_TIMEOUT, dialer.connect(to.address, TcpStream::connect(to.address))).await.ok()?.ok()?;
+    tcp.tcp().into_iter().try_for_each(forebay_cluster::listen::tune).ok()?;
     timeout(HANDSHAKE_TIMEOUT, open_link(key, to.node, tcp, client, tls_links)).await.ok()?
 }
 
 async fn open_link(
     key: &hmac::Key,
     node: NodeId,
-    tcp: TcpStream,
+    tcp: Socket,
     (client, has_reserved_port): (&Client, bool),
     tls_links: Option<&Links>,
 ) -> Option<Connection> {
@@ -528,7 +531,7 @@ fn header(xid: u32, procedure: u32) -> CallHeader {
 }
 
 /// Opens a link with mutual TLS. A node of a release without this gets no calls from TLS clients.
-async fn start_tls(links: &Links, node: NodeId, mut tcp: TcpStream) -> io::Result<Connection> {
+async fn start_tls(links: &Links, node: NodeId, mut tcp: Socket) -> io::Result<Connection> {
     let mut writer = Writer::with_capacity(64);
     header(0, ENCRYPT).encode(&mut writer);
     accepted(round_trip(&mut tcp, &writer.finish()).await?).ok_or(io::ErrorKind::Unsupported)?;
@@ -594,7 +597,7 @@ mod tests {
                 let (key, client) =
                     (hmac::Key::new(hmac::HMAC_SHA256, b"key"), Client { address: to.address.ip(), tls: None });
                 assert_eq!(
-                    connect(&key, to, (&client, false), None).await.is_some(),
+                    connect((&Dialer::default(), &key), to, (&client, false), None).await.is_some(),
                     is_opened,
                     "{seconds} s for each reply"
                 );

@@ -11,6 +11,7 @@ use std::{
 };
 
 use bytes::{Buf, BytesMut};
+use forebay_client::socket::Socket;
 use forebay_ktls::{Kernel, RECORDS_MAX};
 use forebay_pages::Piped;
 use rustls::{
@@ -21,7 +22,6 @@ use rustls::{
 };
 use tokio::{
     io::{AsyncWriteExt as _, Interest, copy, sink},
-    net::TcpStream,
     time::timeout,
 };
 
@@ -41,20 +41,20 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct Stream {
-    tcp: TcpStream,
+    socket: Socket,
     tls: Option<Box<Tls>>,
     /// In place of `tls` once the kernel has the keys.
     kernel: Option<Kernel>,
 }
 
 impl Stream {
-    pub(super) fn new(tcp: TcpStream) -> Self {
-        Self { tcp, tls: None, kernel: None }
+    pub(super) fn new(socket: Socket) -> Self {
+        Self { socket, tls: None, kernel: None }
     }
 
     /// Makes the drop send a RST, even though the local address has been removed.
     pub(super) fn reset_on_drop(&self) -> io::Result<()> {
-        let socket = socket2::SockRef::from(&self.tcp);
+        let socket = socket2::SockRef::from(self.socket.tcp()?);
         socket.set_linger(Some(Duration::ZERO))?;
         socket.set_ip_transparent_v4(true)
     }
@@ -81,19 +81,19 @@ impl Stream {
     /// Closes the connection. A client whose certificate was rejected takes the handshake for complete. Linux reports
     /// EACCES only if the alert arrives while its first call waits, and may report an earlier close as EPIPE.
     pub(super) async fn close(self) {
-        let Self { mut tcp, tls, .. } = self;
+        let Self { mut socket, tls, .. } = self;
         let Some(mut tls) = tls.filter(|tls| tls.is_rejected) else { return };
-        discard_input(&mut tcp, ALERT_DELAY).await;
-        if tls.flush(&tcp).is_ok() {
-            discard_input(&mut tcp, CLOSE_TIMEOUT).await;
+        discard_input(&mut socket, ALERT_DELAY).await;
+        if tls.flush(&socket).is_ok() {
+            discard_input(&mut socket, CLOSE_TIMEOUT).await;
         }
     }
 
     /// Ends the output, and discards input until the peer closes. A close with unread input would be a reset, which
     /// drops the output that the peer has not received yet.
     pub(super) async fn linger(mut self) {
-        if self.tcp.shutdown().await.is_ok() {
-            discard_input(&mut self.tcp, CLOSE_TIMEOUT).await;
+        if self.socket.shutdown().await.is_ok() {
+            discard_input(&mut self.socket, CLOSE_TIMEOUT).await;
         }
     }
 
@@ -106,10 +106,10 @@ impl Stream {
     pub(super) fn offload_tls(&mut self) -> io::Result<bool> {
         let Some(tls) = self.tls.as_mut().filter(|tls| tls.can_offload()) else { return Ok(false) };
         // This fails, for example, if the peer has already closed the connection.
-        tls.is_user_space = forebay_ktls::prepare(&self.tcp).is_err();
+        tls.is_user_space = self.socket.tcp().and_then(forebay_ktls::prepare).is_err();
         let Some(tls) = self.tls.take_if(|tls| !tls.is_user_space) else { return Ok(false) };
         let (secrets, _) = tls.session.dangerous_into_kernel_connection().map_err(io::Error::other)?;
-        self.kernel = Some(Kernel::install(&self.tcp, &secrets)?);
+        self.kernel = Some(Kernel::install(self.socket.tcp()?, &secrets)?);
         Ok(true)
     }
 
@@ -134,27 +134,27 @@ impl Stream {
     }
 
     pub(super) async fn readable(&self) -> io::Result<()> {
-        self.tcp.readable().await
+        self.socket.readable().await
     }
 
     pub(super) async fn writable(&self) -> io::Result<()> {
-        self.tcp.writable().await
+        self.socket.writable().await
     }
 
     /// Reads once and appends to `into`. Returns 0 at the end of the stream, and `Interrupted` if TLS yielded no
     /// payload.
     pub(super) fn try_read_buf(&mut self, into: &mut BytesMut) -> io::Result<usize> {
         if let Some(kernel) = &mut self.kernel {
-            return kernel.try_read_buf(&self.tcp, into);
+            return kernel.try_read_buf(self.socket.tcp()?, into);
         }
-        let Some(tls) = &mut self.tls else { return self.tcp.try_read_buf(into) };
+        let Some(tls) = &mut self.tls else { return self.socket.try_read_buf(into) };
         tls.input.reserve(READ_BYTES);
-        if self.tcp.try_read_buf(&mut tls.input)? == 0 {
+        if self.socket.try_read_buf(&mut tls.input)? == 0 {
             return Ok(0);
         }
         let decrypted = tls.decrypt(into);
         // Flush even after an error, so that the client gets the alert.
-        let flushed = if tls.is_rejected { Ok(()) } else { tls.flush(&self.tcp) };
+        let flushed = if tls.is_rejected { Ok(()) } else { tls.flush(&self.socket) };
         match (decrypted?, flushed) {
             (_, Err(error)) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
             (0, _) if !tls.peer_closed => Err(io::ErrorKind::Interrupted.into()),
@@ -165,14 +165,19 @@ impl Stream {
     /// Returns how many bytes were accepted. `more_follows` means that the caller will write again at once.
     pub(super) fn try_write_vectored(&mut self, slices: &[IoSlice<'_>], more_follows: bool) -> io::Result<usize> {
         if let Some(kernel) = &mut self.kernel {
-            return kernel.try_write_vectored(&self.tcp, slices);
+            return kernel.try_write_vectored(self.socket.tcp()?, slices);
         }
         let Some(tls) = &mut self.tls else {
-            return self.tcp.try_io(Interest::WRITABLE, || forebay_pages::send(self.tcp.as_fd(), slices, more_follows));
+            return match &self.socket {
+                Socket::Tcp(tcp) => {
+                    tcp.try_io(Interest::WRITABLE, || forebay_pages::send(tcp.as_fd(), slices, more_follows))
+                }
+                pipe => slices.iter().map(|slice| pipe.try_write(slice)).sum(),
+            };
         };
-        tls.flush(&self.tcp)?;
+        tls.flush(&self.socket)?;
         let consumed = tls.encrypt(slices)?;
-        match tls.flush(&self.tcp) {
+        match tls.flush(&self.socket) {
             Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
             _ => Ok(consumed),
         }
@@ -183,8 +188,9 @@ impl Stream {
         if self.tls.is_some() {
             return Err(io::Error::other("cannot splice file pages into a user-space TLS connection"));
         }
-        let count = self.tcp.try_io(Interest::WRITABLE, || piped.send(self.tcp.as_fd()))?;
-        self.kernel.as_mut().map_or(Ok(count), |kernel| kernel.record_transfer(&self.tcp, count))
+        let tcp = self.socket.tcp()?;
+        let count = tcp.try_io(Interest::WRITABLE, || piped.send(tcp.as_fd()))?;
+        self.kernel.as_mut().map_or(Ok(count), |kernel| kernel.record_transfer(tcp, count))
     }
 
     /// The number of encrypted bytes that wait to be sent.
@@ -200,7 +206,7 @@ impl Stream {
     /// Sends as much of the encrypted output as the socket accepts.
     pub(super) fn flush(&mut self) -> io::Result<()> {
         match &mut self.tls {
-            Some(tls) => tls.flush(&self.tcp).or_else(|error| match error.kind() {
+            Some(tls) => tls.flush(&self.socket).or_else(|error| match error.kind() {
                 io::ErrorKind::WouldBlock => Ok(()),
                 _ => Err(error),
             }),
@@ -351,9 +357,9 @@ impl Tls {
         Ok(consumed)
     }
 
-    fn flush(&mut self, tcp: &TcpStream) -> io::Result<()> {
+    fn flush(&mut self, socket: &Socket) -> io::Result<()> {
         while self.sent < self.end {
-            self.sent += tcp.try_write(&self.output[self.sent..self.end])?;
+            self.sent += socket.try_write(&self.output[self.sent..self.end])?;
         }
         (self.sent, self.end) = (0, 0);
         Ok(())
@@ -365,13 +371,13 @@ fn invalid_data(error: rustls::Error) -> io::Error {
 }
 
 /// Reads until the peer closes, the connection fails or `limit` has passed.
-async fn discard_input(tcp: &mut TcpStream, limit: Duration) {
-    let _ = timeout(limit, copy(tcp, &mut sink())).await;
+async fn discard_input(socket: &mut Socket, limit: Duration) {
+    let _ = timeout(limit, copy(socket, &mut sink())).await;
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
 
@@ -384,7 +390,7 @@ mod tests {
         tokio::try_join!(server.readable(), server.writable()).unwrap();
         let sent: usize = std::iter::from_fn(|| server.try_write(&[0; 4096]).ok()).sum();
         let receive = async move { copy(&mut client, &mut sink()).await };
-        let ((), received) = tokio::join!(Stream::new(server).linger(), receive);
+        let ((), received) = tokio::join!(Stream::new(server.into()).linger(), receive);
         assert_eq!(received.unwrap(), sent as u64);
     }
 }

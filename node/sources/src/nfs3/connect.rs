@@ -102,9 +102,9 @@ pub(super) fn start(engine: &Arc<Engine>) -> Vec<JoinHandle<()>> {
 
 /// Moves the connections to another head while theirs is hung. Returns when the source is closed.
 async fn leave_hung_heads(engine: Arc<Engine>) {
-    let (Nfs3Options { host, port, call_timeout, .. }, resolver) = (&engine.options, &engine.state.resolver);
+    let (Nfs3Options { host, port, call_timeout, dialer, .. }, resolver) = (&engine.options, &engine.state.resolver);
     let program = (nfs3::PROGRAM, nfs3::VERSION);
-    let watched = Watched { resolver, outage: &engine.outage, host, program, call_timeout: *call_timeout };
+    let watched = Watched { dialer, resolver, outage: &engine.outage, host, program, call_timeout: *call_timeout };
     let port = || port.or(engine.links().first().map(|link| link.peer.port())).unwrap_or(NFS_PORT);
     engine.closed.run_until_cancelled(watched.leave_hung_heads(port, || engine.leave_head())).await;
 }
@@ -187,7 +187,7 @@ async fn connect(
 ) -> io::Result<Arc<Link>> {
     let reserved = engine.options.reserved_port && params.program.0 != portmap::PROGRAM;
     let port = index.and_then(|index| engine.awaited_port(index));
-    let stream = async || resolve::connect_from(port, address, reserved, params.timeout).await;
+    let stream = async || resolve::connect_from(&engine.options.dialer, port, address, reserved, params.timeout).await;
     let first = stream().await?;
     if let Some(index) = index {
         engine.set_port(index, first.local_addr()?.port());

@@ -577,6 +577,10 @@ impl Supervised for Engine {
         &self.flow
     }
 
+    fn dialer(&self) -> &forebay_client::socket::Dialer {
+        &self.options.dialer
+    }
+
     fn links(&self) -> Vec<Arc<Link>> {
         self.slots.lock().iter().filter_map(Slot::open_link).cloned().collect()
     }

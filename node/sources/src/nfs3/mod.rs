@@ -54,6 +54,7 @@ pub struct Nfs3Options {
     pub machine_name: String,
     /// TLS configuration (RFC 9289), also used for MOUNT if supported. The server's certificate must match `host`.
     pub encrypts: Option<Arc<ClientConfig>>,
+    pub dialer: forebay_client::socket::Dialer,
 }
 
 impl Nfs3Options {
@@ -70,6 +71,7 @@ impl Nfs3Options {
             reserved_port: true,
             machine_name: forebay_vfs::remote::MACHINE_NAME.into(),
             encrypts: None,
+            dialer: Default::default(),
         }
     }
 }

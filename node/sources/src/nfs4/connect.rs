@@ -96,7 +96,7 @@ pub(super) async fn dial_with(
 pub(super) async fn dial_address(engine: &Engine, address: SocketAddr) -> io::Result<Arc<Link>> {
     let options = &engine.options;
     let (program, host, tls) = ((PROGRAM, VERSION), options.host.as_str(), options.encrypts.as_ref());
-    let stream = resolve::connect(address, options.reserved_port, CONNECT_TIMEOUT).await?;
+    let stream = resolve::connect(&options.dialer, address, options.reserved_port, CONNECT_TIMEOUT).await?;
     tls::start_link(stream, &ConnectParams { program, tls, host, timeout: CONNECT_TIMEOUT }, engine.callbacks.clone())
         .await
 }

@@ -634,6 +634,10 @@ impl Supervised for Engine {
         &self.flow
     }
 
+    fn dialer(&self) -> &forebay_client::socket::Dialer {
+        &self.options.dialer
+    }
+
     fn links(&self) -> Vec<Arc<Link>> {
         let session = self.session.borrow().clone();
         session.map(|session| session.links()).unwrap_or_default()

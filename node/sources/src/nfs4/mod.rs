@@ -85,6 +85,7 @@ pub struct Nfs4Options {
     pub machine_name: String,
     /// TLS configuration (RFC 9289). The server's certificate must match `host`.
     pub encrypts: Option<Arc<ClientConfig>>,
+    pub dialer: forebay_client::socket::Dialer,
 }
 
 impl Nfs4Options {
@@ -106,6 +107,7 @@ impl Nfs4Options {
             reserved_port: true,
             machine_name: forebay_vfs::remote::MACHINE_NAME.into(),
             encrypts: None,
+            dialer: Default::default(),
         }
     }
 }

@@ -78,9 +78,15 @@ pub(super) async fn run(engine: Arc<Engine>, mut heads: Heads) {
 
 /// Moves the connections to another head while theirs is hung. Returns when the source is closed.
 pub(super) async fn leave_hung_heads(engine: Arc<Engine>) {
-    let (Nfs4Options { host, port, call_timeout, .. }, resolver) = (&engine.options, &engine.state.resolver);
-    let watched =
-        Watched { resolver, outage: &engine.outage, host, program: (PROGRAM, VERSION), call_timeout: *call_timeout };
+    let (Nfs4Options { host, port, call_timeout, dialer, .. }, resolver) = (&engine.options, &engine.state.resolver);
+    let watched = Watched {
+        dialer,
+        resolver,
+        outage: &engine.outage,
+        host,
+        program: (PROGRAM, VERSION),
+        call_timeout: *call_timeout,
+    };
     let disconnect = || engine.links().iter().for_each(|link| link.closed.cancel());
     engine.closed.run_until_cancelled(watched.leave_hung_heads(|| *port, disconnect)).await;
 }

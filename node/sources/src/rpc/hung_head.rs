@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use forebay_client::encrypted::round_trip;
+use forebay_client::{encrypted::round_trip, socket::Dialer};
 use forebay_proto::{
     nfs4::PROC_NULL,
     rpc::{CallHeader, Credential},
@@ -29,15 +29,23 @@ const OUTAGE_MIN: Duration = Duration::from_secs(1);
 const CONCURRENT_PINGS: usize = 4;
 
 /// `None`: no answer in time.
-async fn ping(address: SocketAddr, (program, version): (u32, u32), limit: Duration) -> Option<io::Result<()>> {
+async fn ping(
+    dialer: &Dialer,
+    address: SocketAddr,
+    (program, version): (u32, u32),
+    limit: Duration,
+) -> Option<io::Result<()>> {
     let mut writer = Writer::new();
     CallHeader { xid: 0, program, version, procedure: PROC_NULL, credential: Credential::None }.encode(&mut writer);
-    let exchange = async { round_trip(&mut TcpStream::connect(address).await?, &writer.finish()).await.map(drop) };
+    let exchange = async {
+        round_trip(&mut dialer.connect(address, TcpStream::connect(address)).await?, &writer.finish()).await.map(drop)
+    };
     timeout(limit, exchange).await.ok()
 }
 
 /// The server whose heads are watched.
 pub(crate) struct Watched<'a> {
+    pub(crate) dialer: &'a Dialer,
     pub(crate) resolver: &'a Resolver,
     pub(crate) outage: &'a Outage,
     pub(crate) host: &'a str,
@@ -66,16 +74,18 @@ impl Watched<'_> {
         let hung = SocketAddr::new(head.or(others.first().map(SocketAddr::ip))?, port);
         // The other address family leads to the same heads, and their exports may not admit it.
         others.retain(|address| address.ip() != hung.ip() && address.is_ipv4() == hung.is_ipv4());
-        if others.is_empty() || ping(hung, program, limit).await.is_some() {
+        if others.is_empty() || ping(self.dialer, hung, program, limit).await.is_some() {
             return None;
         }
-        let answered =
-            |address| async move { matches!(ping(address, program, limit).await, Some(Ok(()))).then_some(address) };
+        let answered = |address| async move {
+            matches!(ping(self.dialer, address, program, limit).await, Some(Ok(()))).then_some(address)
+        };
         let next =
             stream::iter(others).map(answered).buffered(CONCURRENT_PINGS).filter_map(std::future::ready).next().await?;
         // A pause of the whole filer may just have ended.
-        let is_hung =
-            ping(hung, program, limit).await.is_none() && self.outage.is_down() && self.resolver.head() == head;
+        let is_hung = ping(self.dialer, hung, program, limit).await.is_none()
+            && self.outage.is_down()
+            && self.resolver.head() == head;
         is_hung.then_some(next.ip())
     }
 }

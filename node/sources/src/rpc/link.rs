@@ -15,6 +15,7 @@ use std::{
 };
 
 use bytes::{BufMut, Bytes, BytesMut};
+use forebay_client::socket::Socket;
 use forebay_proto::{
     nfs4::PROC_NULL,
     rpc::{CallHeader, Credential, RecordReader, marker},
@@ -24,7 +25,6 @@ use forebay_vfs::mutation::Permit;
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader},
-    net::TcpStream,
     sync::{mpsc, oneshot},
 };
 use tokio_util::sync::CancellationToken;
@@ -81,7 +81,7 @@ pub(crate) struct Link {
 
 impl Link {
     /// Starts the tasks of a connection.
-    pub fn start(stream: TcpStream, callbacks: mpsc::Sender<Callback>) -> io::Result<Arc<Self>> {
+    pub fn start(stream: Socket, callbacks: mpsc::Sender<Callback>) -> io::Result<Arc<Self>> {
         let peer = stream.peer_addr()?;
         let (reader, writer) = stream.into_split();
         Ok(Self::from_stream(peer, reader, writer, callbacks))

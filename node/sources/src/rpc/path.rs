@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use forebay_client::socket::Dialer;
 use tokio::time::sleep;
 
 use super::link::Link;
@@ -15,7 +16,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_200);
 
 /// See [`forebay_vfs::remote::RemoteSource::answers`]. `probe` sends a NULL call. A connection with calls outstanding
 /// gets none, since the reply would hide that the server has dropped one of them.
-pub(crate) async fn answers(links: &[Arc<Link>], insists: bool, probe: impl Fn(&Link)) -> Option<bool> {
+pub(crate) async fn answers(
+    dialer: &Dialer,
+    links: &[Arc<Link>],
+    insists: bool,
+    probe: impl Fn(&Link),
+) -> Option<bool> {
     let Some(first) = links.first() else { return Some(false) };
     let received = || links.iter().map(|link| link.reads()).sum::<u64>();
     let (before, is_silent) = (received(), links.iter().any(|link| link.silent_for() >= SILENCE));
@@ -25,6 +31,6 @@ pub(crate) async fn answers(links: &[Arc<Link>], insists: bool, probe: impl Fn(&
     sleep(LISTEN).await;
     let is_broken = (insists || is_silent)
         && received() == before
-        && resolve::connect(first.peer, false, CONNECT_TIMEOUT).await.is_err();
+        && resolve::connect(dialer, first.peer, false, CONNECT_TIMEOUT).await.is_err();
     if received() > before { Some(true) } else { is_broken.then_some(false) }
 }

@@ -27,6 +27,7 @@ pub(crate) trait Supervised: Sync {
     fn flow(&self) -> &Flow;
     /// The open connections.
     fn links(&self) -> Vec<Arc<Link>>;
+    fn dialer(&self) -> &forebay_client::socket::Dialer;
     /// Sends NULL if the connection has been silent for this long.
     fn probe(&self, link: &Link, silence: Duration);
     /// Closes the connections that have been unresponsive for too long.
@@ -63,7 +64,7 @@ pub(crate) trait Supervised: Sync {
         if self.outage().is_down() {
             return Some(false);
         }
-        path::answers(&self.links(), insists, |link| self.probe(link, Duration::ZERO)).await
+        path::answers(self.dialer(), &self.links(), insists, |link| self.probe(link, Duration::ZERO)).await
     }
 }
 

@@ -2,9 +2,9 @@
 
 use std::{io, sync::Arc, time::Duration};
 
-use forebay_client::encrypted;
+use forebay_client::{encrypted, socket::Socket};
 use rustls::{ClientConfig, pki_types::ServerName};
-use tokio::{net::TcpStream, sync::mpsc, time::timeout};
+use tokio::{sync::mpsc, time::timeout};
 
 use super::link::{Callback, Link};
 
@@ -22,7 +22,7 @@ pub(crate) struct ConnectParams<'a> {
 
 /// Starts a link on a connected stream, after a TLS handshake if one is required.
 pub(crate) async fn start_link(
-    stream: TcpStream,
+    stream: Socket,
     params: &ConnectParams<'_>,
     callbacks: mpsc::Sender<Callback>,
 ) -> io::Result<Arc<Link>> {

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use forebay_client::Connection;
+use forebay_client::{Connection, socket::Dialer};
 use forebay_proto::{
     nfs3::{Procedure, nlm, nsm, portmap, rpcbind},
     rpc::{AcceptStatus, CallHeader, Credential, Reply, ReplyHeader},
@@ -33,26 +33,34 @@ pub(super) struct Service {
 }
 
 /// Connects to a port, optionally from a given address of this node.
-pub(super) async fn connect(to: SocketAddr, from: Option<IpAddr>, program: Program) -> io::Result<Service> {
+pub(super) async fn connect(
+    dialer: &Dialer,
+    to: SocketAddr,
+    from: Option<IpAddr>,
+    program: Program,
+) -> io::Result<Service> {
     let to = SocketAddr::new(to.ip().to_canonical(), to.port());
-    let socket = if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    if let Some(from) = from.map(|from| from.to_canonical()).filter(|from| from.is_ipv4() == to.is_ipv4()) {
-        socket.bind(SocketAddr::new(from, 0))?;
-    }
-    let connection = Connection::over(timeout(TIMEOUT, socket.connect(to)).await??, Credential::None)?;
+    let tcp = async {
+        let socket = if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        if let Some(from) = from.map(|from| from.to_canonical()).filter(|from| from.is_ipv4() == to.is_ipv4()) {
+            socket.bind(SocketAddr::new(from, 0))?;
+        }
+        socket.connect(to).await
+    };
+    let connection = Connection::over(timeout(TIMEOUT, dialer.connect(to, tcp)).await??, Credential::None)?;
     Ok(Service { connection, program })
 }
 
 /// Asks a host's port mapper for the port of a program. `None`: the program does not run.
-pub(super) async fn port_of(host: IpAddr, program: Program) -> io::Result<Option<u16>> {
-    let mapper = connect(SocketAddr::new(host, portmap::PORT), None, RPCBIND).await?;
+pub(super) async fn port_of(dialer: &Dialer, host: IpAddr, program: Program) -> io::Result<Option<u16>> {
+    let mapper = connect(dialer, SocketAddr::new(host, portmap::PORT), None, RPCBIND).await?;
     Ok(mapper.run::<rpcbind::GetAddr>(&rpcbind::Binding::tcp(program, host)).await?.port())
 }
 
 /// Connects to a program of a host.
-pub(super) async fn find(host: IpAddr, from: Option<IpAddr>, program: Program) -> io::Result<Service> {
-    let port = port_of(host, program).await?.ok_or(io::ErrorKind::NotFound)?;
-    connect(SocketAddr::new(host, port), from, program).await
+pub(super) async fn find(dialer: &Dialer, host: IpAddr, from: Option<IpAddr>, program: Program) -> io::Result<Service> {
+    let port = port_of(dialer, host, program).await?.ok_or(io::ErrorKind::NotFound)?;
+    connect(dialer, SocketAddr::new(host, port), from, program).await
 }
 
 impl Service {

@@ -64,7 +64,9 @@ pub(super) async fn handle(
         ReplyHeader::Accepted(AcceptStatus::Success).encode(xid, &mut writer);
         if !is_asynchronous {
             reply.encode(&mut writer);
-        } else if let Ok(lockd) = callback::find(address, Some(arrival.local), callback::LOCKD).await {
+        } else if let Ok(lockd) =
+            callback::find(&server.options.dialer, address, Some(arrival.local), callback::LOCKD).await
+        {
             // The client repeats a request whose result does not arrive.
             let _ = lockd.call(procedure + 2 * ASYNCHRONOUS, |writer| reply.encode(writer)).await;
         }

@@ -93,14 +93,14 @@ fn task(facts: Facts) -> Option<Task> {
 }
 
 /// `is_expired`: no node has heard from the host for a lease.
-async fn probe(host: &Host, is_expired: bool) -> Option<Sighting> {
+async fn probe(server: &Server, host: &Host, is_expired: bool) -> Option<Sighting> {
     if !host.is_reachable && host.is_port_current {
         // Whatever answers now is not the lock manager that has answered for these locks.
         return None;
     }
-    let address = host.name.0;
+    let (dialer, address) = (&server.options.dialer, host.name.0);
     let ping = async |port| {
-        let lockd = callback::connect(SocketAddr::new(address, port), None, LOCKD).await?;
+        let lockd = callback::connect(dialer, SocketAddr::new(address, port), None, LOCKD).await?;
         lockd.run::<nlm::Null>(&()).await.map(|()| Sighting::Answered(port))
     };
     if let Some(port) = host.port {
@@ -111,7 +111,7 @@ async fn probe(host: &Host, is_expired: bool) -> Option<Sighting> {
             Err(_) => {}
         }
     }
-    match callback::port_of(address, LOCKD).await.ok()? {
+    match callback::port_of(dialer, address, LOCKD).await.ok()? {
         port if port == host.port => None,
         // A lock manager that restarted before it acquired the locks is followed to its new port, within the lease.
         Some(port) if host.port.is_none() || !(host.is_port_current || is_expired) => ping(port).await.ok(),
@@ -293,7 +293,7 @@ impl Monitor {
         let run = |(id, host, task, facts): (u64, Host, Task, Facts)| async move {
             let sighting = match task {
                 Task::Probe if facts.is_displaced => Some(Sighting::Replaced),
-                Task::Probe => probe(&host, facts.silence_ms > facts.lease_ms).await,
+                Task::Probe => probe(server, &host, facts.silence_ms > facts.lease_ms).await,
                 Task::Revoke => {
                     server.expire_host(id).await;
                     return None;
@@ -340,7 +340,7 @@ impl Monitor {
             return;
         }
         let notify = |(id, host, (nsm_state, _)): (u64, Host, (u32, u64))| async move {
-            let statd = callback::find(host.name.0, None, STATD).await.ok()?;
+            let statd = callback::find(&server.options.dialer, host.name.0, None, STATD).await.ok()?;
             // The status monitor ignores the names that it has not mounted.
             for name in [host.via.1.to_string()].into_iter().chain(names.iter().cloned()) {
                 statd.run::<nsm::Notify>(&(Opaque::new(name)?, nsm_state)).await.ok()?;
@@ -375,7 +375,7 @@ pub(super) async fn confirm(server: &Server, id: u64) -> Result<(), Status> {
     });
     let Some((host, is_expired)) = host else { return Ok(()) };
     // Another machine may have been given the address and the name.
-    let sighting = if host.port.is_some() { probe(&host, is_expired).await } else { None };
+    let sighting = if host.port.is_some() { probe(server, &host, is_expired).await } else { None };
     server.change_host(HostChange::Sighted(server.sightings((id, &host), sighting, true))).await.map(drop)
 }
 

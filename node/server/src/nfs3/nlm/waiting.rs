@@ -154,7 +154,8 @@ async fn grant_by_callback(server: &Weak<Server>, caller: &Caller, mut waiter: W
         }
         let mut cx = Context::new(&server, caller, crate::ops::Peer::Nfs3 { retry: None });
         cx.term = term;
-        let connect = async |local| callback::find(caller.address, Some(local), callback::LOCKD).await;
+        let connect =
+            async |local| callback::find(&server.options.dialer, caller.address, Some(local), callback::LOCKD).await;
         // Connect first, so that no lock is acquired for a client that is gone.
         let lockd = match waiter.is_free(&server) {
             true => Some(connect(waiter.arrival.local).await.ok()?),
