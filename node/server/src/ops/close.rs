@@ -48,7 +48,7 @@ pub async fn run(cx: &mut Context<'_>, args: &CloseArgs) -> Result<Stateid, Stat
         cx.server.holds.close(key, client, stateid.other, &owner);
     }
     let pin = cx.server.files.of(key).close(key, client, &stateid)?;
-    if pin.is_some() {
+    if pin.is_some() && cx.file()?.volume().is_local() {
         // The last close of an unlinked file frees its blocks, which may block.
         let freed = tokio::task::spawn_blocking(move || drop(pin)).await;
         freed.map_err(|_| Status::ServerFault)?;
