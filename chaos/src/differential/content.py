@@ -11,6 +11,7 @@ import os
 import re
 import threading
 import zlib
+from functools import lru_cache
 from itertools import groupby, islice
 from pathlib import Path
 
@@ -41,6 +42,12 @@ def provide(command: str) -> None:
                 _create(POOL / name)
 
 
+def named(name: str) -> bytes:
+    """Returns the bytes of `TAG-SIZE`."""
+    tag, size = name.split("-")
+    return _blocks(tag, int(size))
+
+
 def summarize(data: bytes) -> str:
     """Returns the size, a checksum, and the first runs of blocks by their tag, with 0 for zeros."""
     runs = islice(groupby(data[::BLOCK_BYTES].replace(b"\0", b"0")), 8)
@@ -66,9 +73,14 @@ def _create(path: Path) -> None:
             _write(path, tag, int(size_text), *map(int, mask))
 
 
-def _write(path: Path, tag: str, size: int, mask: int = 0xFF) -> None:
+@lru_cache(maxsize=64)
+def _blocks(tag: str, size: int) -> bytes:
     blocks = (f"{tag}{number:06}\n".encode() * (BLOCK_BYTES // 8) for number in range(size // BLOCK_BYTES + 1))
-    data = b"".join(blocks)
+    return b"".join(blocks)[:size]
+
+
+def _write(path: Path, tag: str, size: int, mask: int = 0xFF) -> None:
+    data = _blocks(tag, size)
     with path.open("wb") as file:
         for eighth in range(8):
             if mask >> eighth & 1:

@@ -9,6 +9,7 @@ import stat
 import struct
 import time
 from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 from content import summarize
 
@@ -19,10 +20,23 @@ POSIX_ACLS = ("system.posix_acl_access", "system.posix_acl_default")
 RECENT_SECONDS = 86_400
 # The tags of ACL entries, from linux/posix_acl.h.
 _OWNER, _USER, _OWNING_GROUP, _GROUP, _MASK, _OTHER = 1, 2, 4, 8, 16, 32
+_ACL_VERSION = 2
+# NFS lets an error of the kernel's own reach programs.
+_ERROR_NAMES = {**errno.errorcode, 524: "ENOTSUPP"}
+
+
+class Tree(NamedTuple):
+    """A tree at the filer. Its paths start with `.`."""
+
+    facts: Facts
+    # These differ between twins.
+    inodes: dict[str, int]
+    # Those of the symbolic links.
+    targets: dict[str, str]
 
 
 def error_name(error: OSError) -> str:
-    return errno.errorcode.get(error.errno or 0, str(error))
+    return _ERROR_NAMES.get(error.errno or 0, str(error))
 
 
 def attempt(observe: Callable[[str], str], path: str) -> str:
@@ -40,10 +54,12 @@ def data(path: str) -> str:
 
 def attributes(path: str) -> str:
     status = os.lstat(path)
+    return describe(status) + (f" -> {os.readlink(path)!a}" if stat.S_ISLNK(status.st_mode) else "")
+
+
+def describe(status: os.stat_result) -> str:
     text = f"{stat.filemode(status.st_mode)} {status.st_uid}:{status.st_gid}"
-    if stat.S_ISLNK(status.st_mode):
-        return f"{text} -> {os.readlink(path)!a}"
-    if stat.S_ISDIR(status.st_mode):
+    if not stat.S_ISREG(status.st_mode):
         return text
     is_recent = abs(status.st_mtime - time.time()) < RECENT_SECONDS
     return f"{text}, {status.st_size} bytes, mtime {'recent' if is_recent else status.st_mtime_ns}"
@@ -84,6 +100,15 @@ def _posix_acl(path: str, name: str) -> str:
     return ",".join(parts)
 
 
+def encode_posix_acl(entries: str) -> bytes:
+    """Returns the extended attribute for entries such as `u::7,u:1002:5,g::5,m::5,o::0`."""
+    encoded = struct.pack("<I", _ACL_VERSION)
+    for kind, who, granted in (entry.split(":") for entry in entries.split(",")):
+        tags = {"u": _USER, "g": _GROUP} if who else {"u": _OWNER, "g": _OWNING_GROUP, "m": _MASK, "o": _OTHER}
+        encoded += struct.pack("<HHi", tags[kind], int(granted), int(who or -1))
+    return encoded
+
+
 def descend(root: str, facts: Facts, below: str = ".") -> Iterator[tuple[str, bool]]:
     """Yields each path below `root` and whether it is a regular file. The result of each listing goes into `facts`."""
     try:
@@ -99,14 +124,18 @@ def descend(root: str, facts: Facts, below: str = ".") -> Iterator[tuple[str, bo
             yield from descend(root, facts, f"{below}/{name}")
 
 
-def snapshot(root: str) -> Facts:
+def inspect(root: str) -> Tree:
     """Returns everything about a tree at the filer."""
-    facts: Facts = {}
-    for name, is_file in descend(root, facts):
+    tree = Tree({}, {}, {})
+    facts = tree.facts
+    for name, is_file in [(".", False), *descend(root, facts)]:
         path = f"{root}/{name}"
-        facts[f"attributes {name}"] = attributes(path)
-        if not os.path.islink(path):
+        status = os.lstat(path)
+        facts[f"attributes {name}"], tree.inodes[name] = describe(status), status.st_ino
+        if stat.S_ISLNK(status.st_mode):
+            facts[f"target {name}"] = tree.targets[name] = os.readlink(path)
+        else:
             facts |= {f"acl {name}": posix_acls(path), f"xattrs {name}": xattrs(path)}
         if is_file:
-            facts |= {f"data {name}": data(path), f"links {name}": links(path)}
-    return facts
+            facts |= {f"data {name}": data(path), f"links {name}": str(status.st_nlink)}
+    return tree

@@ -9,21 +9,24 @@ import socket
 import threading
 import time
 from pathlib import Path
-from typing import Any
+from queue import Empty, SimpleQueue
+from typing import Any, TextIO
 
+import calls
 import facts
+import ganesha
 import shell
-from facts import Facts
+from facts import Facts, Tree
 from script import OWNER, Sequence, Step
-from settings import CACHED, DIRECT, FILER_ROOT, Volume
+from settings import CACHED, DIRECT, FILER_ROOT, SQUASHING, Volume
 
 PORT = 7000
-MOUNT_PORT = 20048
-EXPORT_OPTIONS = "no_root_squash,no_subtree_check,crossmnt"
 # The filer counts as idle after this time without a read, and is not waited for longer than the limit.
 IDLE_SECONDS, MAX_IDLE_WAIT_SECONDS = 0.25, 5
 # A request that takes longer is taken to hang.
 REQUEST_LIMIT_SECONDS = 240
+# The clock of file times, from linux/time.h, and how often it is read until it has ticked.
+_CLOCK_REALTIME_COARSE, _TICK_POLL_SECONDS = 5, 0.002
 # The numbers of READ, READDIR and their variants in RFC 1813, RFC 8881 and RFC 7862.
 _READS = {"proc3": (6, 16, 17), "proc4ops": (25, 26, 68)}
 
@@ -36,7 +39,8 @@ def make_disk(directory: str, ignores_case: bool = False) -> str:
 
 def export(volume: Volume, access: str) -> str:
     """Returns a command that exports a volume `rw` or `ro`."""
-    return f"exportfs -o {access},{EXPORT_OPTIONS} '*:{FILER_ROOT}/{volume.name}'"
+    options = f"{access},{SQUASHING[volume.squash][0]},{'' if volume.subtree_check else 'no_'}subtree_check,crossmnt"
+    return f"exportfs -o {options} '*:{FILER_ROOT}/{volume.name}'"
 
 
 def unexport(volume: Volume) -> str:
@@ -44,19 +48,25 @@ def unexport(volume: Volume) -> str:
 
 
 class Filer:
-    """The client guest's connection to the service."""
+    """The client guest's connections to the service. Each request that is under way has its own."""
 
     def __init__(self, address: str) -> None:
-        self._stream = socket.create_connection((address, PORT), REQUEST_LIMIT_SECONDS).makefile("rw")
-        self._lock = threading.Lock()
+        self._address = address
+        self._idle: SimpleQueue[TextIO] = SimpleQueue()
 
-    def create_volume(self, volume: Volume, sequences: list[Sequence]) -> None:
+    def create_volume(self, volume: Volume) -> None:
         root = f"{FILER_ROOT}/{volume.name}"
-        directories = " ".join(_directory(each, tree) for each in sequences for tree in (CACHED, DIRECT))
-        make = f"mkdir {root}; {make_disk(root, volume.ignores_case)}; mkdir -p {directories}"
         # Nobody may list the parents, so prefetching for one sequence does not refresh what another has cached.
-        hide = f"chmod 711 {root} {root}/{CACHED} {root}/{DIRECT}"
-        self._call("check", f"{make}; {hide}; chown {OWNER}:{OWNER} {directories}; {export(volume, 'rw')}")
+        trees = f"mkdir -m 711 {root}/{CACHED} {root}/{DIRECT}; chmod 711 {root}"
+        exported = export(volume, "rw") if volume.server == "linux" else ":"
+        self.check(f"mkdir {root}; {make_disk(root, volume.ignores_case)}; {trees}; {exported}")
+
+    def create_directories(self, sequences: tuple[Sequence, ...]) -> None:
+        directories = " ".join(_directory(each, tree) for each in sequences for tree in (CACHED, DIRECT))
+        self.check(f"install -d -o {OWNER} -g {OWNER} {directories}")
+
+    def start_ganesha(self, address: str, volumes: list[Volume]) -> None:
+        self._call("ganesha", address, ganesha.configuration(volumes))
 
     def check(self, command: str) -> None:
         """Runs a command once, as root. Raises `RuntimeError` if it fails."""
@@ -69,8 +79,16 @@ class Filer:
         direct, _ = self._call("change", _directory(sequence, DIRECT), *arguments)
         return cached, direct, is_raced
 
-    def snapshot(self, sequence: Sequence, tree: str) -> Facts:
-        return dict(self._call("snapshot", _directory(sequence, tree)))
+    def take(self, sequence: Sequence, tree: str, step: Step) -> Facts:
+        """Carries out an ordered step on the filer's own disk."""
+        directory = _directory(sequence, tree)
+        if step.verb == "sh":
+            return {"outcome": self._call("change", directory, step.argument, step.user, os.fsdecode(sequence.name))[0]}
+        return dict(self._call("call", step.verb, sequence.arguments(step, directory), step.user))
+
+    def inspect(self, sequence: Sequence, tree: str) -> Tree:
+        """Returns a tree. The next change will have a later time, since no client could notice it otherwise."""
+        return Tree(*self._call("inspect", _directory(sequence, tree)))
 
     def wait_until_idle(self) -> None:
         """Waits for the nodes to finish prefetching."""
@@ -78,11 +96,15 @@ class Filer:
 
     def _call(self, *request: object) -> Any:
         try:
-            with self._lock:
-                print(json.dumps(request), file=self._stream, flush=True)
-                reply = json.loads(self._stream.readline())
+            stream = self._idle.get_nowait()
+        except Empty:
+            stream = socket.create_connection((self._address, PORT), REQUEST_LIMIT_SECONDS).makefile("rw")
+        try:
+            print(json.dumps(request), file=stream, flush=True)
+            reply = json.loads(stream.readline())
         except TimeoutError:
             raise RuntimeError(f"the filer did not answer {request} within {REQUEST_LIMIT_SECONDS} s") from None
+        self._idle.put(stream)
         if "error" in reply:
             raise RuntimeError(f"at the filer: {reply['error']}")
         return reply["result"]
@@ -92,8 +114,12 @@ def serve(address: str) -> None:
     """Answers the requests of one client guest."""
     with socket.create_server((address, PORT)) as listener:
         print("MARK serving", flush=True)
-        connection = listener.accept()[0]
-    with connection.makefile("r") as requests:
+        while True:
+            threading.Thread(target=_serve_connection, args=(listener.accept()[0],), daemon=True).start()
+
+
+def _serve_connection(connection: socket.socket) -> None:
+    with connection, connection.makefile("r") as requests:
         for line in requests:
             try:
                 reply = {"result": _answer(json.loads(line))}
@@ -110,8 +136,16 @@ def _answer(request: list[Any]) -> object:
             before = _count_reads()
             outcome = shell.outcome(*shell.run(command, user, directory, os.fsencode(name)))
             return outcome, _count_reads() != before
-        case ["snapshot", directory]:
-            return facts.snapshot(directory)
+        case ["call", verb, arguments, user]:
+            return calls.change(verb, arguments, user)
+        case ["inspect", directory]:
+            arrival = time.clock_gettime_ns(_CLOCK_REALTIME_COARSE)
+            tree = facts.inspect(directory)
+            while time.clock_gettime_ns(_CLOCK_REALTIME_COARSE) == arrival:
+                time.sleep(_TICK_POLL_SECONDS)
+            return tree
+        case ["ganesha", address, configuration]:
+            ganesha.start(address, configuration)
         case ["idle"]:
             deadline, before = time.monotonic() + MAX_IDLE_WAIT_SECONDS, -1
             while before != (before := _count_reads()) and time.monotonic() < deadline:

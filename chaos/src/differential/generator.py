@@ -1,6 +1,6 @@
 """Derives a whole script from a seed.
 
-The paced sequences come from paced_generator.py, and run after the timed ones that this module writes. The lock
+The ordered sequences come from ordered_generator.py, and run after the timed ones that this module writes. The lock
 sequences come from lock_generator.py, and run beside both.
 
 A timed sequence has several rounds. In each, clients may work in the tree and look at it, the filer publishes
@@ -11,7 +11,7 @@ from random import Random
 
 import filer
 import lock_generator
-import paced_generator
+import ordered_generator
 from operations import ANY, MEMBERS, NAMES, TREE, Subject
 from script import FILER, NFS4_CLIENTS, NOBODY, OTHER_USER, OWNER, TEAM, TEAM_MEMBER, VERSIONS, Script, Sequence, Step
 from settings import (
@@ -26,11 +26,9 @@ from settings import (
     choose_volumes,
 )
 
-ROUNDS = 3
+ROUNDS = 2
 PHASES_PER_ROUND = 5
 LAST_PHASE = ROUNDS * PHASES_PER_ROUND + 1
-# The longest attribute timeout that a run waits for, once, at its end.
-MAX_AWAITED_TIMEOUT = 60
 # Each volume has a sequence for each kind of subject, and for each way to publish it. That way is only the sequence's
 # first out-of-band change. An emulated machine gets a sample.
 THEMES = (
@@ -63,22 +61,17 @@ def generate(seed: int) -> Script:
         else:
             author.write_event(event, len(sequences))
         sequences.append(author.finish(len(sequences)))
-    sequences += paced_generator.generate(seed, kernel, len(sequences), LAST_PHASE + 1)
-    # They leave the first round to the default timeouts.
-    sequences += lock_generator.generate(seed, kernel, len(sequences), PHASES_PER_ROUND + 1)
+    sequences += ordered_generator.generate(seed, kernel, len(sequences), LAST_PHASE + 1)
+    sequences += lock_generator.generate(seed, kernel, len(sequences), 1)
     return Script(kernel, tuple(sequences))
 
 
 def _schedule(volume: Volume) -> list[range]:
     """Returns the rounds of each set of a volume's sequences."""
-    if volume.max_timeout == MAX_AWAITED_TIMEOUT:
-        # The default timeouts have the first round to themselves. Its steps then follow each other within the shortest
-        # of them even on a busy machine, and the longest passes while the other sequences run.
-        return [range(1)]
     if volume.max_timeout <= SHORT_TIMEOUT:
-        return [range(1, ROUNDS)]
+        return [range(ROUNDS)]
     # A second round would find the first version still cached, so fresh sequences try more.
-    return [range(number, number + 1) for number in range(1, ROUNDS)]
+    return [range(number, number + 1) for number in range(ROUNDS)]
 
 
 class _Author:
@@ -107,9 +100,6 @@ class _Author:
         for number in rounds:
             self._phase = 1 + number * PHASES_PER_ROUND
             self._write_round(way if number == rounds[0] else ANY)
-        if self._volume.max_timeout == MAX_AWAITED_TIMEOUT:
-            self._phase = LAST_PHASE
-            self._check_settled()
 
     def _write_round(self, way: str) -> None:
         random, subject = self._random, self._subject

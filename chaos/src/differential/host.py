@@ -13,8 +13,9 @@ POLL_SECONDS = 0.05
 class Host:
     def __init__(self) -> None:
         self._numbers = itertools.count()
-        self._drain_lock = threading.Lock()
-        self._drained: set[str] = set()
+        self._stop_lock = threading.Lock()
+        # How each node was stopped in this phase.
+        self._stopped: dict[str, str] = {}
 
     def start_nodes(self) -> None:
         _ask("prepared", "serving")
@@ -22,12 +23,21 @@ class Host:
     def refresh(self, address: str, export: str) -> None:
         self._request(f"refresh {address} {export}")
 
-    def drain(self, address: str) -> None:
-        """Drains a node of the cluster and starts it again. All sequences that ask for that share one drain."""
-        with self._drain_lock:
-            if address not in self._drained:
-                self._request(f"drain {address}")
-                self._drained.add(address)
+    def stop(self, way: str, address: str) -> None:
+        """Stops a node by `drain` or `kill`, once for all sequences that ask in a phase.
+
+        A drained node starts again at once, and a killed one at the end of the phase.
+        """
+        with self._stop_lock:
+            if address not in self._stopped:
+                self._request(f"{way} {address}")
+                self._stopped[address] = way
+
+    def end_phase(self) -> None:
+        for address, way in self._stopped.items():
+            if way == "kill":
+                self._request(f"start {address}")
+        self._stopped.clear()
 
     def _request(self, action: str) -> None:
         number = next(self._numbers)

@@ -26,6 +26,7 @@ def generate(seed: int, kernel: str, first_number: int, phase: int) -> list[Sequ
     # At least one source holds locks, so that every seed has a workstation.
     sources = random.sample([4, 4, 3], 2)
     volumes = [Volume(f"locks{nodes}", nodes, source) for nodes, source in zip((1, 3), sources, strict=True)]
+    volumes = [volume.with_working_locks() for volume in volumes]
     volumes *= SEQUENCES if kernel == "6.1" else EMULATED_SEQUENCES
     return [
         _Author(Random(f"{seed} locks {index}"), phase).write(first_number + index, volume)

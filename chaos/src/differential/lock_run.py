@@ -19,7 +19,7 @@ from facts import error_name
 from lock_oracle import DENIED, OK, Trial, Violation
 from oracle import Difference
 from probes import acting_as
-from run import STEP_LIMIT_SECONDS, Failure, Lab, Run
+from run import STEP_LIMIT_SECONDS, Lab, Run
 from script import LAST_BYTE, NOBODY, Lock, Process, Sequence
 from settings import CACHED, DIRECT
 
@@ -37,7 +37,7 @@ class LockRun(Run):
     def __init__(self, sequence: Sequence, lab: Lab) -> None:
         super().__init__(sequence, lab)
         self._processes = sorted({step.process for step in sequence.steps if step.phase and step.actor != NOBODY})
-        # Forking is safe only now, before any thread has started or opened a file.
+        # Forking is safe only now, while no other thread works or has a file open.
         self._children = _Children(self._processes)
 
     def advance(self, phase: int) -> None:
@@ -51,8 +51,7 @@ class LockRun(Run):
                 return
             self._try_tree(CACHED, start)
         except Violation as violation:
-            difference = Difference(violation.subject, violation.seen, (violation.expected,))
-            self.failure = Failure(self.sequence, self._index, [difference], [])
+            self._fail([Difference(violation.subject, violation.seen, (violation.expected,))])
         finally:
             self._children.kill()
 
@@ -60,7 +59,7 @@ class LockRun(Run):
         self._index = start
         with self._working():
             self._children.paths = {each: self._path(each.client, tree, "$F") for each in self._processes}
-        if self.failure:
+        if self.has_ended:
             return
         trial = Trial(self._children, STEP_LIMIT_SECONDS)
         if tree == CACHED:

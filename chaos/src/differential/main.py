@@ -2,7 +2,7 @@
 
 generate SEED                     print a script
 locks SEED                        print only the lock sequences of that script
-shrink SCRIPT                     print a script of shorter variants
+shrink SCRIPT                     print the script, marked so that its run tries shorter variants
 plan SCRIPT FILER NODES           print as JSON the kernel and the exports that a script needs
 filer ADDRESS                     serve a client guest's requests
 client SCRIPT FILER SPARES NODES  run a script; the exit status is DIFFERENT if it finds a difference
@@ -15,13 +15,13 @@ import json
 import os
 import sys
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 
 import executor
 import filer
 import generator
 import report
-import shrink
 from host import Host
 from mounts import Mounts
 from script import Script, parse
@@ -41,7 +41,7 @@ def main(arguments: list[str]) -> int:
             script = generator.generate(int(seed))
             print(Script(script.kernel, tuple(each for each in script.sequences if each.kind == "locks")), end="")
         case ["shrink", path]:
-            print(shrink.variants(_read(path)), end="")
+            print(replace(_read(path), shrinks=True), end="")
         case ["plan", path, address, standalone, tier, *cluster]:
             print(json.dumps(_plan(_read(path), Addresses(address, standalone, tier, cluster))))
         case ["filer", address]:
@@ -66,7 +66,8 @@ def _read(path: str) -> Script:
 
 def _plan(script: Script, addresses: Addresses) -> dict[str, object]:
     def exports(nodes: int) -> list[str]:
-        return [each for volume in script.volumes if volume.nodes == nodes for each in volume.exports(addresses.filer)]
+        volumes = [volume for volume in script.volumes if volume.nodes == nodes]
+        return [each for volume in volumes for each in volume.exports(addresses.source(volume))]
 
     tier = [volume.tier_export(addresses.first_node(volume)) for volume in script.volumes if volume.tier]
     return {"kernel": script.kernel, "standalone": exports(1), "cluster": exports(3), "tier": tier}
@@ -74,15 +75,13 @@ def _plan(script: Script, addresses: Addresses) -> dict[str, object]:
 
 def _run(script: Script, addresses: Addresses, spares: tuple[str, str]) -> int:
     runs = executor.execute(script, filer.Filer(addresses.filer), Mounts(addresses, spares), Host())
-    failures = [run.failure for run in runs if run.failure]
+    failures = [failure for run in runs for failure in run.failures]
     counts = sum((run.counts for run in runs), Counter[str]())
     remarks = [run.remark for run in runs if run.remark]
     print("MARK report", *remarks, report.describe(script, failures, counts), sep="\n", flush=True)
-    if failures:
-        return DIFFERENT
     if missing := report.missing_coverage(script, counts):
         sys.exit(f"the run compared too few {', '.join(missing)}")
-    return 0
+    return DIFFERENT if failures else 0
 
 
 if __name__ == "__main__":

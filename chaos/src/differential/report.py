@@ -1,6 +1,7 @@
 """The text of a run's result: what was compared, what differed, and the scripts that repeat it."""
 
 from collections import Counter
+from itertools import groupby
 
 from run import Failure
 from script import Script
@@ -9,7 +10,6 @@ MAX_DIFFERENCES = 4
 # What a generated script must have compared to count as passed.
 REQUIRED = {
     "sequence": ("exact facts", "facts within a timeout", "mutations", "out-of-band changes", "final trees"),
-    "paced": ("paced changes", "paced looks"),
     "locks": (
         "lock results",
         "granted lock waits",
@@ -19,33 +19,54 @@ REQUIRED = {
         "lock requests blocked by the workstation",
     ),
 }
+# For 100 ordered sequences. A seed that compares less has lost most of its sequences early.
+REQUIRED_IF_ORDERED = {
+    "ordered looks": 150,
+    "ordered changes": 50,
+    "ordered refusals": 1,
+    "ordered steps after an out-of-band change": 80,
+    "uses of open files": 50,
+    "uses of files without a name": 2,
+    "lost replies": 3,
+    "sequences across a drain": 1,
+}
 # The share of the lock sequences that must not be left open.
 MIN_LOCK_SHARE = 0.75
 
 
 def describe(script: Script, failures: list[Failure], counts: Counter[str]) -> str:
-    """Lists the failures with the shortest script first, and ends with a line of counts."""
-    shortest_first = sorted(failures, key=lambda failure: failure.index)
+    """Lists the failures by kind, each kind with its shortest script, and ends with a line of counts."""
+    parts = []
+    for _, group in groupby(sorted(failures, key=lambda each: (each.kind, each.index)), lambda each: each.kind):
+        shortest, *others = group
+        parts.append(_describe_failure(script.kernel, shortest))
+        parts.extend(map(_headline, others))
     compared = ", ".join(f"{count} {kind}" for kind, count in sorted(counts.items()))
-    summary = f"{len(failures)} of {len(script.sequences)} sequences differ; {compared}"
-    return "\n".join([*(_describe_failure(script.kernel, failure) for failure in shortest_first), summary])
+    differing = len({failure.sequence.number for failure in failures})
+    return "\n".join([*parts, f"{differing} of {len(script.sequences)} sequences differ; {compared}"])
 
 
 def missing_coverage(script: Script, counts: Counter[str]) -> list[str]:
-    """Returns what the run should have compared and did not. A single sequence owes only its final trees."""
+    """Returns what the run should have compared and did not. A single sequence owes nothing."""
     kinds = Counter(sequence.kind for sequence in script.sequences)
-    required = {"final trees": 1.0}
-    if len(script.volumes) > 1:
-        required = {name: 1 for kind in kinds for name in REQUIRED[kind]}
+    if len(script.sequences) == 1:
+        return []
+    required = {name: 1.0 for kind in kinds for name in REQUIRED.get(kind, ()) if len(script.volumes) > 1}
+    required |= {name: kinds["ordered"] * least // 100 for name, least in REQUIRED_IF_ORDERED.items()}
     required["lock sequences"] = kinds["locks"] * MIN_LOCK_SHARE
     return [name for name, least in required.items() if counts[name] < least]
 
 
-def _describe_failure(kernel: str, failure: Failure) -> str:
+def _headline(failure: Failure) -> str:
     sequence = failure.sequence
     is_final = failure.index == len(sequence.steps)
     place = "the final trees at the filer" if is_final else f"`{' '.join(str(sequence.steps[failure.index]).split())}`"
-    lines = [f"DIFFERENCE in sequence {sequence.number} of volume {sequence.volume.name}, in {place}"]
+    where = f"sequence {sequence.number} of volume {sequence.volume.name}"
+    return f"DIFFERENCE in {where}, in {place}\nkind: {failure.kind}"
+
+
+def _describe_failure(kernel: str, failure: Failure) -> str:
+    lines = [_headline(failure)]
     if failure.pending:
         lines.append(f"  changes not yet due: {', '.join(f'{age:.1f} s old' for age in failure.pending)}")
     # A listing that failed explains the names that are missing.
@@ -57,5 +78,5 @@ def _describe_failure(kernel: str, failure: Failure) -> str:
         lines.extend(f"    earlier: {value}" for value in difference.allowed[1:])
     if len(failure.differences) > MAX_DIFFERENCES:
         lines.append(f"  and {len(failure.differences) - MAX_DIFFERENCES} more")
-    repeat = Script(kernel, (sequence.until(failure.index),))
+    repeat = Script(kernel, (failure.sequence.until(failure.index),))
     return "\n".join([*lines, f"forebay-chaos differential --script /dev/stdin <<'END'\n{repeat}END\n"])

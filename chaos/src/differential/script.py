@@ -1,5 +1,7 @@
 """Sequences of steps, and the text in which they are generated, printed and repeated (docs/internals/chaos.md)."""
 
+import os
+import re
 from dataclasses import dataclass, fields, replace
 from typing import Any, NamedTuple
 from urllib.parse import quote_from_bytes, unquote_to_bytes
@@ -14,12 +16,51 @@ TEAM = 3001
 GROUPS = {0: 0, OWNER: OWNER, TEAM_MEMBER: TEAM, OTHER_USER: OTHER_USER}
 VERSIONS = ("4.2", "4.1", "3")
 PROBES = tuple("read head tail stat access getfattr getfacl nfs4_getfacl ls ls-lR cp cp-r rsync tar".split())
-DESCRIPTOR_VERBS = ("hold", "resume", "lock", "keep", "update", "enter", "put")
 CLIENTS = tuple(f"{age}-{version}" for age in ("old", "new") for version in VERSIONS)
 NFS4_CLIENTS = ("old-4.2", "old-4.1")
 LOCK_CLIENTS = ("old-4.2", "old-4.1", "old-3", "other-3")
-# The client that locks at the filer, in both trees.
-WORKSTATION = "workstation-4.2"
+# The machines of ordered sequences. In a cluster, each is at another node.
+HOSTS = ("a", "b", "c")
+MOUNT_OPTIONS = ("", "noac", "nolookupcache")
+# The machine that mounts the filer for both trees.
+WORKSTATION_HOST = "workstation"
+WORKSTATION = f"{WORKSTATION_HOST}-4.2"
+# The verbs of ordered sequences, with their parameters.
+CHANGES = {
+    **dict.fromkeys(("create", "create-new", "append", "setfattr"), "PATH DATA"),
+    **dict.fromkeys(("copy", "rename", "link", "nfs4_copyacl"), "PATH PATH"),
+    **dict.fromkeys(("unlink", "mkdir", "rmdir"), "PATH"),
+    **dict.fromkeys(("truncate", "touch"), "PATH NUMBER"),
+    "patch": "PATH NUMBER DATA",
+    "symlink": "NAME PATH",
+    "chmod": "PATH MODE",
+    "chown": "PATH NUMBER NUMBER",
+    "setfacl": "PATH TYPE ACL",
+}
+DESCRIPTOR_CALLS = {
+    "open": "FLAGS PATH",
+    "pread": "NUMBER",
+    "pwrite": "NUMBER DATA",
+    "fstat": "",
+    "put": "NAME DATA",
+    "close": "",
+}
+NODE_EVENTS = {"refresh": "", "drain": "HOST", "kill": "HOST"}
+# The changes that take one call, whose reply can be lost.
+SINGLE_CALLS = ("rename", "link", "symlink", "unlink", "mkdir", "rmdir")
+_PARAMETERS = CHANGES | DESCRIPTOR_CALLS | NODE_EVENTS | dict.fromkeys(PROBES, "PATH")
+DATA = r"[a-z]-\d+"
+_PATTERNS = {
+    "PATH": r"\S+",
+    "NAME": r"[^\s/]+",
+    "DATA": DATA,
+    "NUMBER": r"\d+",
+    "MODE": r"[0-7]+",
+    "TYPE": "access|default",
+    "ACL": r"none|([ugmo]:\d*:[0-7],?)+",
+    "FLAGS": "rw?(,(append|direct|mmap|lock|directory))*",
+    "HOST": "|".join(HOSTS),
+}
 # The greatest file offset.
 LAST_BYTE = (1 << 63) - 1
 _TIMED_VERBS: dict[str, tuple[str, ...]] = {
@@ -27,10 +68,15 @@ _TIMED_VERBS: dict[str, tuple[str, ...]] = {
     NOBODY: ("age", "settle"),
     **dict.fromkeys(CLIENTS, (*PROBES, "sh", "refused", "hold", "resume", "lock", "close", "try-mount")),
 }
-_PACED_VERBS: dict[str, tuple[str, ...]] = {
-    FILER: ("sh",),
-    NOBODY: ("refresh", "expire", "drain"),
-    **dict.fromkeys(CLIENTS, ("read", "head", "ls", "sh", *DESCRIPTOR_VERBS, "close")),
+_ORDERED_VERBS: dict[str, tuple[str, ...]] = {
+    FILER: ("sh", *CHANGES),
+    NOBODY: tuple(NODE_EVENTS),
+    **{
+        "-".join(filter(None, [host, version, option])): (*PROBES, *CHANGES, *DESCRIPTOR_CALLS, "sh", "unanswered")
+        for host in (*HOSTS, WORKSTATION_HOST)
+        for version in VERSIONS
+        for option in MOUNT_OPTIONS
+    },
 }
 _LOCK_VERBS: dict[str, tuple[str, ...]] = {
     FILER: ("sh",),
@@ -38,7 +84,28 @@ _LOCK_VERBS: dict[str, tuple[str, ...]] = {
     **dict.fromkeys((*LOCK_CLIENTS, WORKSTATION), ("try", "wait", "test", "unlock", "cancel", "close")),
 }
 # By the kind of sequence.
-_VERBS = {"sequence": _TIMED_VERBS, "paced": _PACED_VERBS, "locks": _LOCK_VERBS}
+_VERBS = {"sequence": _TIMED_VERBS, "ordered": _ORDERED_VERBS, "locks": _LOCK_VERBS}
+
+
+@dataclass(frozen=True)
+class Machine:
+    """The parts of a client's name, such as `old-3` or `a-4.2-noac`."""
+
+    host: str
+    version: str
+    option: str = ""
+
+    @classmethod
+    def parse(cls, name: str) -> "Machine":
+        return cls(*name.split("-"))
+
+    @property
+    def neighbour(self) -> str:
+        """The host at the next node of the cluster."""
+        return HOSTS[(HOSTS.index(self.host) + 1) % len(HOSTS)]
+
+    def __str__(self) -> str:
+        return "-".join(filter(None, [self.host, self.version, self.option]))
 
 
 class Process(NamedTuple):
@@ -78,16 +145,36 @@ class Step:
     """One action, which is carried out on each tree."""
 
     phase: int
-    # `FILER`, `NOBODY`, or a client such as `old-4.2` or `new-3`.
+    # `FILER`, `NOBODY`, or a client such as `old-4.2` or `a-3-noac`.
     actor: str
     user: int
     verb: str
     argument: str = ""
 
     @property
+    def machine(self) -> Machine:
+        return Machine.parse(self.actor)
+
+    @property
     def version(self) -> str:
         """The client's NFS version."""
-        return self.actor.partition("-")[2]
+        return self.machine.version
+
+    @property
+    def inner(self) -> "Step":
+        """The step without the word `unanswered`."""
+        if self.verb != "unanswered":
+            return self
+        return Step(self.phase, self.actor, self.user, *self.argument.split(maxsplit=1))
+
+    @property
+    def is_change(self) -> bool:
+        """Whether an ordered step can change the tree."""
+        return self.verb in (*CHANGES, "pwrite", "put", "sh", "unanswered", "kill")
+
+    @property
+    def is_out_of_band(self) -> bool:
+        return self.actor == FILER or self.actor.startswith(WORKSTATION_HOST)
 
     @property
     def is_by_new_client(self) -> bool:
@@ -130,8 +217,21 @@ class Sequence:
     # The file name that `$F` stands for. `$G` is the same name in the other case.
     name: bytes
     steps: tuple[Step, ...]
-    # Its first word in a script: `sequence` if it is timed, `paced` or `locks`.
+    # Its first word in a script: `sequence` if it is timed, `ordered` or `locks`.
     kind: str = "sequence"
+
+    def expand(self, path: str) -> str:
+        """Replaces `$F` and `$G`."""
+        parts = (part.replace("$F", os.fsdecode(self.name)) for part in path.split("$G"))
+        return os.fsdecode(self.name.swapcase()).join(parts)
+
+    def arguments(self, step: Step, directory: str) -> list[str]:
+        """Returns the arguments of an ordered step, with its paths below `directory`."""
+        return [f"{directory}/" * (parameter == "PATH") + self.expand(word) for parameter, word in _arguments(step)]
+
+    def paths(self, step: Step) -> list[str]:
+        """Returns the relative paths that an ordered step names."""
+        return [self.expand(word) for parameter, word in _arguments(step) if parameter == "PATH"]
 
     def until(self, index: int) -> "Sequence":
         """Returns the sequence without the steps after the one at `index`."""
@@ -144,13 +244,15 @@ class Script:
 
     kernel: str
     sequences: tuple[Sequence, ...]
+    # Whether the run goes on with shorter variants of the sequence that differs.
+    shrinks: bool = False
 
     @property
     def volumes(self) -> list[Volume]:
         return list(dict.fromkeys(sequence.volume for sequence in self.sequences))
 
     def __str__(self) -> str:
-        lines = [f"kernel {self.kernel}", *map(_format_volume, self.volumes)]
+        lines = [f"kernel {self.kernel}", *["shrink"] * self.shrinks, *map(_format_volume, self.volumes)]
         for sequence in self.sequences:
             lines.append(f"{sequence.kind} {sequence.number} {sequence.volume.name} {quote_from_bytes(sequence.name)}")
             lines.extend(map(str, sequence.steps))
@@ -159,7 +261,7 @@ class Script:
 
 def parse(text: str) -> Script:
     """Reads what `str` makes of a script. Raises `ValueError` for any other text."""
-    kernel = "6.1"
+    kernel, shrinks = "6.1", False
     volumes: dict[str, Volume] = {}
     sequences: list[Sequence] = []
     for line in text.splitlines():
@@ -169,12 +271,14 @@ def parse(text: str) -> Script:
                     pass
                 case ["kernel", version]:
                     kernel = version
+                case ["shrink"]:
+                    shrinks = True
                 case ["volume", name, *settings]:
                     volumes[name] = _parse_volume(name, settings)
-                case ["sequence" | "paced" | "locks" as kind, number, volume, name]:
+                case ["sequence" | "ordered" | "locks" as kind, number, volume, name]:
                     sequence = Sequence(int(number), volumes[volume], unquote_to_bytes(name), (), kind)
-                    if sequence.volume.tier and kind != "paced":
-                        raise ValueError("only a paced sequence can use a second tier")
+                    if sequence.volume.tier and kind != "ordered":
+                        raise ValueError("only an ordered sequence can use a second tier")
                     sequences.append(sequence)
                 case _:
                     phase, actor, user, *action = line.split(maxsplit=4)
@@ -185,13 +289,36 @@ def parse(text: str) -> Script:
                         raise ValueError("phases out of order")
                     if sequences[-1].kind == "locks":
                         _check_lock_step(step, sequences[-1])
+                    if sequences[-1].kind == "ordered":
+                        _check_ordered_step(step, sequences[-1])
                     sequences[-1] = replace(sequences[-1], steps=(*sequences[-1].steps, step))
         except (LookupError, TypeError, ValueError) as error:
             raise ValueError(f"cannot read the line {line!r} of the script") from error
     if not sequences:
         raise ValueError("the script has no sequence")
-    _check_drain(sequences)
-    return Script(kernel, tuple(sequences))
+    _check_events(sequences)
+    return Script(kernel, tuple(sequences), shrinks)
+
+
+def _arguments(step: Step) -> list[tuple[str, str]]:
+    """Returns the parameters of an ordered step with their values. Raises `ValueError` if their numbers differ."""
+    if step.verb == "sh":
+        return []
+    return list(zip(_PARAMETERS[step.verb].split(), step.argument.split(), strict=True))
+
+
+def _check_ordered_step(step: Step, sequence: Sequence) -> None:
+    if not all(re.fullmatch(_PATTERNS[parameter], word) for parameter, word in _arguments(step.inner)):
+        raise ValueError("malformed argument")
+    if step.phase == 0 and step.actor != FILER:
+        raise ValueError("the nodes start after phase 0")
+    if step.verb in ("drain", "kill", "unanswered") and (sequence.volume.nodes == 1 or sequence.volume.tier):
+        raise ValueError("the clients must mount the cluster")
+    lost = [each for each in sequence.steps if each.verb == "unanswered"]
+    if step.verb == "unanswered" and (lost or step.is_out_of_band or step.inner.verb not in SINGLE_CALLS):
+        raise ValueError(f"a sequence can lose one reply, to a client's {', '.join(SINGLE_CALLS)}")
+    if step.verb == "kill" and any(each.machine.host != step.argument for each in lost):
+        raise ValueError("a reply is lost with its own node")
 
 
 def _check_lock_step(step: Step, sequence: Sequence) -> None:
@@ -203,14 +330,12 @@ def _check_lock_step(step: Step, sequence: Sequence) -> None:
         raise ValueError("a lock sequence has the filer's steps in phase 0, and all others in one later phase")
 
 
-def _check_drain(sequences: list[Sequence]) -> None:
-    steps = [(sequence.volume, step) for sequence in sequences for step in sequence.steps]
-    drains = [(volume, step) for volume, step in steps if step.verb == "drain"]
-    if any(volume.nodes == 1 or volume.tier or step.argument not in CLIENTS for volume, step in drains):
-        raise ValueError("a drain must name a client that mounts a node of the cluster")
-    phases = {step.phase for _, step in drains}
-    if len({step for _, step in steps if step.phase in phases}) > 1:
-        raise ValueError("a script can have one drain, in a phase of its own")
+def _check_events(sequences: list[Sequence]) -> None:
+    steps = [step for sequence in sequences for step in sequence.steps]
+    for phase in {step.phase for step in steps if step.verb in NODE_EVENTS}:
+        others = {step for step in steps if step.phase == phase and step.verb != "refresh"}
+        if len(others) > 1 or any(step.verb not in NODE_EVENTS for step in others):
+            raise ValueError(f"phase {phase} has an event, so it can only refresh exports and stop one node")
 
 
 def _format_volume(volume: Volume) -> str:

@@ -10,6 +10,12 @@ from script import GROUPS
 
 # The texts of all errno values, and what dash says instead.
 _REASONS = [*sorted({os.strerror(number) for number in errno.errorcode}), "Directory nonexistent", "can't cd"]
+# The status monitor must not wait for a name server.
+START_LOCK_DAEMONS = (
+    "echo 'hosts: files' >/tmp/nsswitch.conf; mount --bind /tmp/nsswitch.conf /etc/nsswitch.conf; "
+    "mount -t tmpfs tmpfs /var/lib/nfs; mkdir -p /var/lib/nfs/sm /var/lib/nfs/sm.bak /run/rpcbind; "
+    "rpcbind; rpc.statd --no-notify"
+)
 _END = "END OF COMMAND "
 
 # Each user's shells that wait for a command. Starting a program is the most expensive thing that a guest does.
@@ -54,6 +60,16 @@ def check(command: str) -> None:
     status, output = run(command, 0, "/")
     if status:
         raise RuntimeError(f"{command!r} exited with {status}: {output}")
+
+
+def add_network(name: str, address: str) -> None:
+    """Creates a network namespace that has a further address of the guest's /24 network."""
+    check(
+        f"modprobe -d /run/kmod ipvlan; ip netns add {name}; "
+        f"ip link add {name}0 link eth0 netns {name} type ipvlan mode l2; "
+        f"ip -n {name} address add {address}/24 dev {name}0; ip -n {name} link set {name}0 up; "
+        f"ip -n {name} link set lo up"
+    )
 
 
 def outcome(status: int, output: str) -> str:

@@ -131,7 +131,7 @@ class LockOracleTest(unittest.TestCase):
     def test_workstation_needs_a_source_that_holds_locks(self) -> None:
         text = f"volume v source=4\nlocks 0 v f\n1 {WORKSTATION} 1000 try shared 0-"
         parse(text)
-        self.assertRaises(ValueError, parse, text.replace("source=4", "source=3"))
+        self.assertRaises(ValueError, parse, text.replace("source=4", "source=3 locks=local"))
 
     def test_conversion_and_unlock_split_a_range(self) -> None:
         table = holding(Lock(A, "exclusive"), Lock(A, "shared", 2, 5))

@@ -12,8 +12,9 @@ import probes
 import shell
 from facts import Facts
 from mounts import MountError
+from open_files import OpenFiles
 from oracle import Change, Difference, Probe
-from run import Failure, Lab, Run, sleep_until
+from run import Lab, Run, sleep_until
 from script import NOBODY, PROBES, Sequence, Step
 from settings import CACHED, DIRECT
 
@@ -29,6 +30,7 @@ _READING_WHOLE_FILES = ("read", "tail", "resume", "sh", *probes.TOOLS)
 class TimedRun(Run):
     def __init__(self, sequence: Sequence, lab: Lab) -> None:
         super().__init__(sequence, lab)
+        self._files = OpenFiles()
         self._changes: list[Change] = []
         # The results of probes on the direct mount since the last change.
         self._direct: dict[Probe, Facts] = {}
@@ -72,7 +74,7 @@ class TimedRun(Run):
                 with self._working():
                     self._act(step)
             self._index += 1
-        if self.failure:
+        if self.has_ended:
             self._files.close()
 
     def _act(self, step: Step) -> None:
@@ -123,7 +125,7 @@ class TimedRun(Run):
         self.counts["facts within a timeout" if pending else "exact facts"] += len(seen) - unchecked
         self.counts.update({"of an old version": verdict.old, "facts left open": unchecked})
         if differences:
-            self.failure = Failure(self.sequence, self._index, differences, [since - each.ended for each in pending])
+            self._fail(differences, (since - each.ended for each in pending))
 
     def _may_mix(self, step: Step, started: float, pending: list[Change], difference: Difference) -> bool:
         aspect, _, name = difference.key.partition(" ")
