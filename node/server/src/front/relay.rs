@@ -254,7 +254,12 @@ impl Relay {
             match locate(server, subject, failures) {
                 Route::Local if is_current || is_local(server, subject) => return Routed::Here,
                 // This replica knows no home node, but it may be lagging.
-                Route::Local => is_current = server.plane.catch_up().await.is_ok() || began.elapsed() > ROUTE_TIMEOUT,
+                Route::Local => {
+                    is_current = server.plane.catch_up().await.is_ok();
+                    if !is_current {
+                        tokio::time::sleep(RETRY_DELAY).await;
+                    }
+                }
                 Route::Remote(..) if self.is_relayed() => return Routed::Answered(refusal(record)),
                 Route::Remote(node, address) => {
                     let route = || locate(server, subject, failures);
