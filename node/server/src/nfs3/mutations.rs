@@ -27,7 +27,7 @@ use crate::{
     ops::{self, Context, admission::Demand, remove::Removal},
 };
 
-/// As [`resolve_to_mutate`], for a directory.
+/// Resolves a directory that the call changes.
 async fn resolve_directory<F: Default>(cx: &mut Context<'_>, handle: &FileHandle) -> Outcome<Before, F> {
     resolve_for(cx, handle, Demand::Mutation).await.map(Before::new).map_err(|status| failed(status, F::default()))
 }

@@ -44,7 +44,10 @@ pub(crate) async fn admit(cx: &mut Context<'_>, demand: Demand) -> Result<(), St
     take_share(cx, demand.waits_through_outages()).await?;
     catch_up(cx, demand).await?;
     if demand.may_mutate() && cx.mutation.is_none() {
-        cx.mutation = Box::pin(begin_mutation(cx)).await?;
+        let permit = Some(permit(cx)).filter(Permit::is_valid).ok_or(Status::Delay)?;
+        if let Some(export) = remote_export(cx) {
+            cx.mutation = Some(Box::pin(begin_mutation(cx, export, permit)).await?);
+        }
     }
     Ok(())
 }
@@ -99,16 +102,12 @@ pub(crate) fn permit(cx: &Context<'_>) -> Permit {
     cx.server.mutations.lease.permit(cx.term).of(cx.peer.client().map(|client| client.clone() as _))
 }
 
-/// Registers a mutation of the current filehandle's export as in flight. Returns `None` for a local source.
+/// Registers a mutation of an export with a remote source as in flight.
 ///
 /// First waits until mutations by failed nodes, and an NFSv3 client's mutations on earlier connections, can no longer
-/// overtake it. Fails with DELAY if the node lease has lapsed or the wait times out.
-async fn begin_mutation<'a>(cx: &mut Context<'a>) -> Result<Option<InFlight<'a>>, Status> {
-    let (server, permit) = (cx.server, permit(cx));
-    if !permit.is_valid() {
-        return Err(Status::Delay);
-    }
-    let Some(export) = remote_export(cx) else { return Ok(None) };
+/// overtake it. Fails with DELAY if the wait times out.
+async fn begin_mutation<'a>(cx: &mut Context<'a>, export: Arc<Export>, permit: Permit) -> Result<InFlight<'a>, Status> {
+    let server = cx.server;
     if cx.peer.is_nfs3() && cx.nfs3_call.is_none() {
         cx.nfs3_call = Some(begin_nfs3_call(cx, &export).await?);
     }
@@ -117,7 +116,7 @@ async fn begin_mutation<'a>(cx: &mut Context<'a>) -> Result<Option<InFlight<'a>>
     if cx.nfs3_call.is_some() && cx.has_client_left() {
         return Err(Status::Delay);
     }
-    Ok(Some(server.mutations.begin(export, Mutation::Attempt(permit))))
+    Ok(server.mutations.begin(export, Mutation::Attempt(permit)))
 }
 
 /// Registers an NFSv3 call, after its client's calls on earlier connections have ended.
