@@ -228,7 +228,7 @@ proptest! {
 
 #[test]
 fn lock_that_is_not_reclaimed_after_a_restore_is_revoked() {
-    let mut old = Hosted::at(BASE_VERSION);
+    let mut old = Hosted::at(4);
     old.apply(Command::Initialise(Identity { cluster: "c".into(), handle_key: [1; 16] }));
     assert!(old.gets(1, false));
     old.apply(Command::Finalize { version: LATEST_VERSION, checked: Vec::new() });

@@ -231,3 +231,19 @@ pub struct NodeError {
     pub node: u64,
     pub error: String,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn queries_have_the_json_of_the_previous_release() {
+        for (query, json) in [
+            (Query::Live { into_ms: 5 }, r#"{"live":{"into_ms":5}}"#),
+            (Query::Doctor { interval_ms: 7 }, r#"{"doctor":{"interval_ms":7}}"#),
+            (Query::Drain, r#""drain""#),
+        ] {
+            assert_eq!(serde_json::to_string(&query).unwrap(), json);
+        }
+    }
+}

@@ -1,6 +1,7 @@
 //! The migration of a metadata store from before [`BASE_VERSION`], with which a node starts.
 //!
 //! It grants no new access and keeps every client admitted: each export gets the options that its release has assumed.
+//! Only a stated `follow_clients=on` gets today's meaning, since no option has its former one.
 //! A cluster stores them in its export table. The exports of a standalone node are in its configuration, so the store
 //! only remembers the lines that rely on assumptions, until each has stated them.
 

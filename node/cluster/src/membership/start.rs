@@ -226,6 +226,9 @@ impl Cluster {
 }
 
 async fn record_machine(metadata: MetadataStore, node: NodeId, name: Option<String>) {
+    while !metadata.read(|state| state.supports(Feature::Base)) {
+        tokio::time::sleep(HEARTBEAT_RETRY).await;
+    }
     if metadata.read(|state| state.nodes.machines().get(&node) != Some(&name)) {
         propose(&metadata, Command::SetMachine { node, name }).await;
     }
