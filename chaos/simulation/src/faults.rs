@@ -10,12 +10,14 @@ use fastrand::Rng;
 use tokio::time::sleep;
 
 use crate::{
+    clients::Clients,
     fleet::{Fleet, Kind},
     history::Violation,
     liveness::{Liveness, STALL_MAX},
     network::MACHINES,
     ordinary_days::Day,
     outages::{Outage, drain, pause},
+    source_faults::Trouble,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -44,6 +46,20 @@ pub(crate) enum Fault {
     RevertDisk,
     /// A machine is isolated, and then catches up on a slow link.
     SlowLink,
+    /// A node dies while it waits for the replies to calls that the filer has executed.
+    LoseReply,
+    /// The same calls are in flight when the load balancer resets all connections.
+    ResetClients,
+    /// A node's calls reach the filer late, also after its death.
+    LateCalls,
+    /// No node can reach the filer.
+    CutFiler,
+    /// The filer restarts, and perhaps a node dies in its grace period.
+    RestartFiler,
+    /// No node can reach another.
+    SplitAll,
+    /// A client vanishes with its locks.
+    LoseClient,
     /// Two to five machines lose power, among them two voters, and return with their disks.
     PowerCut,
     /// The same machines vanish. New ones start, at first in two halves.
@@ -68,21 +84,36 @@ pub(crate) enum Fault {
     SecondBootstrap,
     /// A planted fault: the operator recovers on an isolated node while the others run.
     WrongRecovery,
+    /// A planted fault: all nodes overlook their replicas, and so restore a backup.
+    OverlookedReplicas,
 }
 
 impl Fault {
     pub(crate) fn is_planted(self) -> bool {
-        matches!(self, Self::UndeclaredReboot | Self::SecondBootstrap | Self::WrongRecovery)
+        matches!(self, Self::UndeclaredReboot | Self::SecondBootstrap | Self::WrongRecovery | Self::OverlookedReplicas)
     }
 
     /// Returns when the fault has ended.
-    pub(crate) async fn inject(self, fleet: &Fleet, liveness: &Liveness, random: &mut Rng) -> Result<(), Violation> {
+    pub(crate) async fn inject(
+        self,
+        (fleet, clients): (&Fleet, &Clients),
+        liveness: &Liveness,
+        random: &mut Rng,
+    ) -> Result<(), Violation> {
         fleet.group.iter().for_each(|group| group.put_in_service());
         fleet.is_operator_acting.store(false, Ordering::Relaxed);
         fleet.network.slow.lock().take();
         let outage = || Outage::begin(fleet, liveness, format!("{self:?}"));
         let day = |random| Day { fleet, liveness, random };
+        let trouble = |random| Trouble { fleet, clients, liveness, random };
         match self {
+            Self::LoseReply | Self::ResetClients => trouble(random).lose_replies(self == Self::LoseReply).await,
+            Self::LateCalls => trouble(random).delay_calls(clients.workstation().history.source).await,
+            Self::CutFiler => trouble(random).cut_filer().await,
+            Self::RestartFiler => trouble(random).restart_filer().await,
+            Self::SplitAll => trouble(random).split_all().await,
+            Self::LoseClient => trouble(random).lose_client().await?,
+            Self::OverlookedReplicas => outage().overlook_replicas().await,
             Self::Reboot => day(random).reboot(fleet.kind == Kind::Persistent).await?,
             Self::UndeclaredReboot => day(random).reboot(true).await?,
             Self::RollBack | Self::Drill | Self::Namesake if fleet.key.is_none() => day(random).reboot(false).await?,
@@ -163,7 +194,7 @@ impl Fault {
                 fleet.network.block(second, first);
             }
             Self::StallDisk => fleet.stall_disk(first, true),
-            Self::CutSource => fleet.cut_source(first, true),
+            Self::CutSource => fleet.network.cut_source(first, random.bool()),
             _ => unreachable!("{self:?} is an outage"),
         }
         sleep(duration).await;
@@ -180,7 +211,6 @@ impl Fault {
                 Self::TornLog | Self::RevertDisk => fleet.start(machine),
                 Self::SlowLink => *fleet.network.slow.lock() = Some(machine),
                 Self::StallDisk => fleet.stall_disk(machine, false),
-                Self::CutSource => fleet.cut_source(machine, false),
                 _ => {}
             }
         }

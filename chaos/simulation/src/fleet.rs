@@ -12,7 +12,6 @@ use std::{
 
 use fastrand::Rng;
 use forebay_cluster::join::Seeds;
-use forebay_fixtures::model::Files;
 use forebay_recovery::{Request, backup::RecoveryKey};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -20,8 +19,7 @@ use tokio::sync::watch;
 use crate::{
     drive::Drive,
     group::{self, Group},
-    history::History,
-    network::{MACHINES, Network},
+    network::MACHINES,
     node::{Node, Setup, TOKEN, VOTERS},
     process::{Machine, Serving, World},
 };
@@ -62,14 +60,8 @@ impl std::ops::Deref for Fleet {
 
 impl Fleet {
     /// In most fleets, the machines beyond the number of voters are Spot instances, which vote only if they must.
-    pub(crate) fn new(
-        home: &Path,
-        (files, options): (Files, &'static str),
-        history: &History,
-        kind: Option<Kind>,
-        mut random: Rng,
-    ) -> Self {
-        let trace = history.trace.clone();
+    pub(crate) fn new(home: &Path, (world, export): (Arc<World>, &str), kind: Option<Kind>, mut random: Rng) -> Self {
+        let trace = &world.trace;
         let on_demand = if random.u8(..4) == 0 { MACHINES } else { VOTERS };
         let kind =
             kind.unwrap_or([Kind::Fixed, Kind::Persistent, Kind::Group, Kind::GroupWithoutBackups][random.usize(..4)]);
@@ -77,13 +69,17 @@ impl Fleet {
         trace.log(format!("{kind:?} in zones {zones:?}; machines from {on_demand} on are Spot instances"));
         let key =
             RecoveryKey::new("a recovery key for the simulation").ok().filter(|_| kind != Kind::GroupWithoutBackups);
-        let network = Arc::new(Network::new(trace.clone(), random.fork()));
-        let world = Arc::new(World { network, trace, serving: watch::Sender::default(), files });
         let machine = |number: usize| {
             let drive = Drive::new(home.join(number.to_string()), random.fork());
             let (may_vote, has_persistent_disks) = (number < on_demand, kind == Kind::Persistent);
-            let setup =
-                Setup { may_vote, zone: zones[number], has_persistent_disks, token: TOKEN, key: key.clone(), options };
+            let setup = Setup {
+                may_vote,
+                zone: zones[number],
+                has_persistent_disks,
+                token: TOKEN,
+                key: key.clone(),
+                export: export.into(),
+            };
             Arc::new(Machine { number, setup, drive, world: world.clone(), process: Mutex::default() })
         };
         Self {
@@ -142,10 +138,6 @@ impl Fleet {
             }
             tokio::time::sleep(OPERATOR_DELAY).await;
         }
-    }
-
-    pub(crate) fn cut_source(&self, machine: usize, is_cut: bool) {
-        self.machines[machine].process.lock().iter().for_each(|process| process.platform.cut_source(is_cut));
     }
 
     pub(crate) fn stall_disk(&self, machine: usize, is_stalled: bool) {

@@ -4,25 +4,27 @@ use std::{collections::BTreeMap, fmt, ops::Range, sync::Arc, time::Duration};
 
 use forebay_cache::{Consistency, Policy};
 use forebay_fixtures::linearizability::{At, Op, violation};
+use forebay_vfs::locks::RangeLock;
 use parking_lot::Mutex;
 
-use crate::trace::Trace;
+use crate::{source::Protocol, trace::Trace};
 
 #[derive(Clone, Debug)]
 pub(crate) struct Violation {
-    rule: &'static str,
+    /// The rule, or the way in which it is broken. `chaos/known-differences.txt` has these words.
+    kind: String,
     detail: String,
 }
 
 impl Violation {
-    pub(crate) fn new(rule: &'static str, detail: impl Into<String>) -> Self {
-        Self { rule, detail: detail.into() }
+    pub(crate) fn new(kind: &str, detail: impl Into<String>) -> Self {
+        Self { kind: kind.into(), detail: detail.into() }
     }
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.rule, self.detail)
+        write!(f, "{}: {}", self.kind, self.detail)
     }
 }
 
@@ -45,6 +47,26 @@ pub(crate) struct Observation {
     pub(crate) is_announced: bool,
 }
 
+/// A lock, from its grant until its holder began to release it.
+#[derive(Clone, Debug)]
+pub(crate) struct Hold {
+    pub(crate) lock: RangeLock,
+    pub(crate) during: Range<At>,
+    #[expect(dead_code, reason = "it is in the report")]
+    pub(crate) holder: String,
+    pub(crate) is_workstation: bool,
+}
+
+/// An attempt to add one to a counter, under a lock.
+#[derive(Clone, Debug)]
+pub(crate) struct Increment {
+    /// The value that it has read, if its write was acknowledged.
+    pub(crate) read: Option<u64>,
+    pub(crate) during: Range<At>,
+    /// It may have written without the lock.
+    pub(crate) is_excused: bool,
+}
+
 #[derive(Debug, Default)]
 struct Log {
     registers: BTreeMap<Register, Vec<Op>>,
@@ -53,11 +75,13 @@ struct Log {
     observations: Vec<Observation>,
     /// The names that clients were told they had created.
     created: Vec<u64>,
-    /// From the grant of the byte-range lock until the holder began to release it.
-    holds: Vec<Range<At>>,
-    listings: u64,
-    /// What a client noticed itself.
-    noticed: Option<Violation>,
+    /// By file.
+    holds: BTreeMap<String, Vec<Hold>>,
+    increments: BTreeMap<&'static str, Vec<Increment>>,
+    /// How often clients did what they check themselves.
+    counts: BTreeMap<&'static str, usize>,
+    /// The first violation of each kind.
+    violations: BTreeMap<String, String>,
     values: u64,
     last: At,
 }
@@ -65,12 +89,13 @@ struct Log {
 #[derive(Debug)]
 pub(crate) struct History {
     pub(crate) trace: Arc<Trace>,
+    pub(crate) source: Protocol,
     log: Mutex<Log>,
 }
 
 impl History {
-    pub(crate) fn new(trace: Arc<Trace>) -> Self {
-        Self { trace, log: Mutex::default() }
+    pub(crate) fn new(trace: Arc<Trace>, source: Protocol) -> Self {
+        Self { trace, source, log: Mutex::default() }
     }
 
     /// No two readings are equal, so events of one instant keep their order.
@@ -125,99 +150,119 @@ impl History {
         self.log.lock().created.push(name);
     }
 
-    pub(crate) fn held(&self, during: Range<At>) {
-        self.log.lock().holds.push(during);
+    pub(crate) fn held(&self, path: &str, hold: Hold) {
+        self.log.lock().holds.entry(path.to_owned()).or_default().push(hold);
     }
 
-    pub(crate) fn listed(&self) {
-        self.log.lock().listings += 1;
+    pub(crate) fn incremented(&self, counter: &'static str, increment: Increment) {
+        self.log.lock().increments.entry(counter).or_default().push(increment);
     }
 
-    pub(crate) fn notice(&self, rule: &'static str, detail: String) {
-        self.log.lock().noticed.get_or_insert(Violation::new(rule, detail));
+    pub(crate) fn count(&self, what: &'static str) {
+        *self.log.lock().counts.entry(what).or_default() += 1;
+    }
+
+    /// Records a violation. The run goes on, so that a known one hides no other.
+    pub(crate) fn notice(&self, kind: &str, detail: String) {
+        self.trace.log(format!("violation: {kind}: {detail}"));
+        let detail = format!("{detail}, at {:.1?}", self.trace.now());
+        self.log.lock().violations.entry(kind.into()).or_insert(detail);
+    }
+
+    /// As [`History::notice`]. Locks are held in another way at each kind of source.
+    pub(crate) fn notice_of_locks(&self, kind: &str, detail: String) {
+        self.notice(&format!("{kind}{}", if self.source == Protocol::Nfs3 { "-at-nfs3-source" } else { "" }), detail);
     }
 
     pub(crate) fn coverage(&self) -> String {
         self.log.lock().coverage().map(|(kind, count)| format!("{count} {kind}")).join(", ")
     }
 
-    pub(crate) fn check(&self) -> Result<(), Violation> {
-        self.log.lock().check()
+    /// The first violation of each kind.
+    pub(crate) fn check(&self) -> Vec<Violation> {
+        let (of_files, of_locks) = {
+            let log = self.log.lock();
+            (log.check_files(), log.check_locks())
+        };
+        of_files.into_iter().for_each(|it| self.notice(&it.kind, it.detail));
+        of_locks.into_iter().for_each(|it| self.notice_of_locks(&it.kind, it.detail));
+        self.log.lock().violations.iter().map(|(kind, detail)| Violation::new(kind, detail)).collect()
     }
 }
 
-fn require(rule: &'static str, counterexample: Option<impl fmt::Debug>) -> Result<(), Violation> {
-    counterexample.map_or(Ok(()), |it| Err(Violation::new(rule, format!("{it:?}"))))
+fn broken(kind: &str, counterexample: impl fmt::Debug) -> Violation {
+    Violation::new(kind, format!("{counterexample:?}"))
+}
+
+fn pairs<T>(all: &[T]) -> impl Iterator<Item = (&T, &T)> {
+    all.iter().enumerate().flat_map(move |(index, first)| all[index + 1..].iter().map(move |second| (first, second)))
+}
+
+fn overlap(one: &Range<At>, other: &Range<At>) -> bool {
+    one.start < other.end && other.start < one.end
 }
 
 impl Log {
-    fn coverage(&self) -> [(&'static str, usize); 7] {
+    fn coverage(&self) -> [(&'static str, usize); 9] {
         // The first operation of a register is its initial value.
         let completed = self.registers.values().flat_map(|ops| &ops[1..]).filter(|op| op.end < At::MAX);
         let ops = |is_write| completed.clone().filter(|op| op.is_write == is_write).count();
+        let counted = |what| (what, self.counts.get(what).copied().unwrap_or(0));
         [
             ("mutations", ops(true)),
             ("reads", ops(false)),
             ("reads of published files", self.observations.len()),
             ("of them in a whole cluster", self.observations.iter().filter(|it| it.is_announced).count()),
-            ("listings", self.listings as usize),
+            counted("listings"),
             ("exclusive creations", self.created.len()),
-            ("locks", self.holds.len()),
+            counted("calls on reused names"),
+            ("locks", self.holds.values().flatten().filter(|hold| !hold.is_workstation).count()),
+            ("increments", self.increments.values().flatten().filter(|it| it.read.is_some()).count()),
         ]
     }
 
-    fn check(&mut self) -> Result<(), Violation> {
-        self.noticed.clone().map_or(Ok(()), Err)?;
+    fn check_files(&self) -> Vec<Violation> {
         let register = self.registers.iter().find_map(|(register, ops)| Some((register, violation(ops)?)));
-        require("acknowledged mutations are visible", register)?;
-        self.observations.iter().try_for_each(|observation| self.check_observation(observation))?;
-        self.created.sort_unstable();
-        require("exclusive creation", self.created.windows(2).find(|pair| pair[0] == pair[1]))?;
-        self.holds.sort_by_key(|hold| hold.start);
-        require("locks", self.holds.windows(2).find(|pair| pair[1].start < pair[0].end))
+        let register = register.map(|it| broken("acknowledged-mutations-are-visible", it));
+        let created = pairs(&self.created).find(|(one, other)| one == other).map(|it| broken("exclusive-creation", it));
+        let observed = self.observations.iter().filter_map(|seen| Some(broken(self.rule_broken_by(seen)?, seen)));
+        observed.chain(register).chain(created).collect()
     }
 
-    fn check_observation(&self, seen: &Observation) -> Result<(), Violation> {
+    fn rule_broken_by(&self, seen: &Observation) -> Option<&'static str> {
         let versions = &self.versions[&seen.file];
-        let unless = |rule, holds: bool| require(rule, (!holds).then_some(seen));
-        unless("no wrong byte", versions.get(seen.value as usize).is_some_and(|made| *made < seen.during.end))?;
-        let Some(replaced) = versions.get(seen.value as usize + 1) else { return Ok(()) };
-        let age = Duration::from_nanos(seen.during.start.saturating_sub(*replaced));
-        unless("close-to-open", !seen.is_open || age.is_zero())?;
-        unless("bounded staleness", age <= Policy::preset(Consistency::CloseToOpen).acregmax)?;
+        if versions.get(seen.value as usize).is_none_or(|made| *made >= seen.during.end) {
+            return Some("no-wrong-byte");
+        }
+        let age = Duration::from_nanos(seen.during.start.saturating_sub(*versions.get(seen.value as usize + 1)?));
         let is_newer = |other: &Observation| other.file == seen.file && other.value > seen.value;
-        let mut earlier =
-            self.observations.iter().filter(|other| other.is_announced && other.during.end < seen.during.start);
-        unless("monotonic reads", !earlier.any(is_newer))
+        let mut earlier = self.observations.iter().filter(|it| it.is_announced && it.during.end < seen.during.start);
+        match () {
+            () if seen.is_open && !age.is_zero() => Some("close-to-open"),
+            () if age > Policy::preset(Consistency::CloseToOpen).acregmax => Some("bounded-staleness"),
+            () => earlier.any(is_newer).then_some("monotonic-reads"),
+        }
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const SECOND: At = 1_000_000_000;
-
-    #[test]
-    fn each_planted_violation_is_reported() {
-        let rule = |mut log: Log| log.check().err().map(|violation| violation.rule);
-        let seen = |reads: &[(u64, u64, bool)]| {
-            let observe = |&(second, value, is_open): &(u64, u64, bool)| Observation {
-                file: 0,
-                value,
-                during: second * SECOND..second * SECOND + 1,
-                is_open,
-                is_announced: true,
-            };
-            let observations = reads.iter().map(observe).collect();
-            rule(Log { versions: [(0, vec![0, 10 * SECOND])].into(), observations, ..Log::default() })
-        };
-        assert_eq!(seen(&[(10, 0, true), (69, 0, false), (70, 1, false)]), None);
-        assert_eq!(seen(&[(9, 1, false)]), Some("no wrong byte"));
-        assert_eq!(seen(&[(11, 0, true)]), Some("close-to-open"));
-        assert_eq!(seen(&[(71, 0, false)]), Some("bounded staleness"));
-        assert_eq!(seen(&[(11, 1, false), (12, 0, false)]), Some("monotonic reads"));
-        assert_eq!(rule(Log { created: vec![1, 2, 1], ..Log::default() }), Some("exclusive creation"));
-        assert_eq!(rule(Log { holds: vec![5..9, 1..6], ..Log::default() }), Some("locks"));
+    fn check_locks(&self) -> Vec<Violation> {
+        let mut violations = Vec::new();
+        for (path, holds) in &self.holds {
+            for (one, other) in pairs(holds).filter(|(one, other)| overlap(&one.during, &other.during)) {
+                let (first, second) = (one.lock, other.lock);
+                if (first.exclusive || second.exclusive) && first.first <= second.last && second.first <= first.last {
+                    let has_workstation = one.is_workstation || other.is_workstation;
+                    let kind = if has_workstation { "lock-ignores-workstation" } else { "locks-overlap" };
+                    violations.push(broken(kind, (path, one, other)));
+                }
+            }
+        }
+        for (counter, all) in &self.increments {
+            let is_excused = |during: Range<At>| all.iter().any(|it| it.is_excused && overlap(&it.during, &during));
+            let lost = pairs(all).filter(|(one, other)| one.read.is_some() && one.read == other.read);
+            let mut lost =
+                lost.filter(|(one, other)| !is_excused(one.during.start.min(other.during.start)..other.during.end));
+            violations.extend(lost.next().map(|pair| broken("increment-lost", (counter, pair))));
+        }
+        violations
     }
 }

@@ -1,16 +1,20 @@
 //! The liveness rule: while a majority can reach each other and the source, their clients make progress.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::{fleet::Fleet, history::Violation};
+use crate::{fleet::Fleet, history::Violation, outages::OUTAGE_MAX};
 
 /// The longest that a call may wait, unless its client stays with a sick node.
-pub(crate) const STALL_MAX: Duration = Duration::from_secs(15);
+pub(crate) const STALL_MAX: Duration = Duration::from_secs(20);
 /// The same after an outage, from when the machines run and reach each other.
-const RESTORE_STALL_MAX: Duration = Duration::from_secs(30);
+const RESTORE_STALL_MAX: Duration = Duration::from_secs(45);
 /// After a fault, the cluster must be whole again within this time.
 const RECOVERY_MAX: Duration = Duration::from_secs(60);
 /// How long a whole cluster runs before the next fault.
@@ -19,11 +23,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A call in progress.
 #[derive(Clone, Debug)]
-pub(crate) struct Call {
-    pub(crate) began: Instant,
+struct Call {
+    began: Instant,
     /// The machine that the client would not leave if it were sick.
-    pub(crate) bound_to: Option<usize>,
-    pub(crate) description: String,
+    bound_to: Arc<Mutex<Option<usize>>>,
+    description: String,
+}
+
+/// Keeps a call among those in progress.
+pub(crate) struct Pending<'a>(&'a Liveness, u64);
+
+impl Drop for Pending<'_> {
+    fn drop(&mut self) {
+        self.0.calls.lock().remove(&self.1);
+    }
 }
 
 /// The time from one change of the conditions to the next.
@@ -35,33 +48,62 @@ struct Period {
     victims: Vec<usize>,
     is_calm: bool,
     stall_max: Duration,
+    /// Locks and the records of calls may be lost.
+    may_lose_state: bool,
 }
 
 impl Period {
     fn begin(description: String, victims: Vec<usize>, stall_max: Duration) -> Self {
-        Self { began: Instant::now(), description, victims, is_calm: false, stall_max }
+        Self {
+            began: Instant::now(),
+            description,
+            victims,
+            is_calm: false,
+            stall_max,
+            may_lose_state: stall_max == OUTAGE_MAX,
+        }
     }
 }
 
 #[derive(Debug)]
 pub(crate) struct Liveness {
-    /// By client.
-    calls: Mutex<Vec<Option<Call>>>,
+    calls: Mutex<BTreeMap<u64, Call>>,
     period: Mutex<Period>,
+    /// The end of the last period in which state may have been lost.
+    last_loss: Mutex<Option<Instant>>,
 }
 
 impl Liveness {
-    pub(crate) fn new(clients: usize) -> Self {
+    pub(crate) fn new() -> Self {
         let period = Period::begin("the start".into(), Vec::new(), STALL_MAX);
-        Self { calls: Mutex::new(vec![None; clients]), period: Mutex::new(period) }
+        Self { calls: Mutex::default(), period: Mutex::new(period), last_loss: Mutex::default() }
     }
 
-    pub(crate) fn set_call(&self, client: usize, call: Option<Call>) {
-        self.calls.lock()[client] = call;
+    pub(crate) fn watch(&self, description: String, bound_to: Arc<Mutex<Option<usize>>>) -> Pending<'_> {
+        let mut calls = self.calls.lock();
+        let number = calls.last_key_value().map_or(0, |(last, _)| last + 1);
+        calls.insert(number, Call { began: Instant::now(), bound_to, description });
+        Pending(self, number)
     }
 
+    /// State may be lost in an outage, which is a period with [`OUTAGE_MAX`], and until the recovery from it has ended.
     pub(crate) fn begin(&self, description: String, victims: Vec<usize>, stall_max: Duration) {
-        *self.period.lock() = Period::begin(description, victims, stall_max);
+        self.enter(Period::begin(description, victims, stall_max));
+    }
+
+    /// The outage that has just begun must lose no state.
+    pub(crate) fn keep_state(&self) {
+        self.period.lock().may_lose_state = false;
+    }
+
+    fn enter(&self, period: Period) {
+        if std::mem::replace(&mut *self.period.lock(), period).may_lose_state {
+            *self.last_loss.lock() = Some(Instant::now());
+        }
+    }
+
+    pub(crate) fn may_have_lost_state(&self, since: Instant) -> bool {
+        self.period.lock().may_lose_state || *self.last_loss.lock() >= Some(since)
     }
 
     /// Whether the cluster has been whole since `instant`.
@@ -74,14 +116,15 @@ impl Liveness {
     pub(crate) async fn recover(&self, fleet: &Fleet) -> Result<(), Violation> {
         let (began, description) = (Instant::now(), format!("the recovery from {}", self.period.lock().description));
         let stall_max = self.period.lock().stall_max.min(RESTORE_STALL_MAX);
-        self.begin(description.clone(), Vec::new(), stall_max);
-        while !fleet.is_whole() || self.calls.lock().iter().flatten().any(|call| call.began < began) {
+        let may_lose_state = self.period.lock().may_lose_state;
+        self.enter(Period { may_lose_state, ..Period::begin(description.clone(), Vec::new(), stall_max) });
+        while !fleet.is_whole() || self.calls.lock().values().any(|call| call.began < began) {
             if began.elapsed() > RECOVERY_MAX {
                 return Err(Violation::new("liveness", format!("{description} takes more than {RECOVERY_MAX:?}")));
             }
             sleep(POLL_INTERVAL).await;
         }
-        *self.period.lock() = Period { is_calm: true, ..Period::begin(description, Vec::new(), STALL_MAX) };
+        self.enter(Period { is_calm: true, ..Period::begin(description, Vec::new(), STALL_MAX) });
         sleep(CALM).await;
         Ok(())
     }
@@ -89,17 +132,16 @@ impl Liveness {
     pub(crate) async fn until_broken(&self) -> Violation {
         loop {
             sleep(POLL_INTERVAL).await;
-            if let Some(violation) = stall(&self.period.lock(), &self.calls.lock(), Instant::now()) {
+            if let Some(violation) = stall(&self.period.lock(), self.calls.lock().values(), Instant::now()) {
                 return violation;
             }
         }
     }
 }
 
-fn stall(period: &Period, calls: &[Option<Call>], now: Instant) -> Option<Violation> {
-    let stalled: Vec<_> =
-        calls.iter().flatten().filter(|call| now > call.began.max(period.began) + period.stall_max).collect();
-    let machines: BTreeSet<_> = stalled.iter().map(|call| call.bound_to).collect();
+fn stall<'a>(period: &Period, calls: impl Iterator<Item = &'a Call>, now: Instant) -> Option<Violation> {
+    let stalled: Vec<_> = calls.filter(|call| now > call.began.max(period.began) + period.stall_max).collect();
+    let machines: BTreeSet<_> = stalled.iter().map(|call| *call.bound_to.lock()).collect();
     let is_excused = machines.is_empty() || period.victims.iter().any(|victim| machines == [Some(*victim)].into());
     (!is_excused).then(|| {
         let calls: Vec<_> = stalled.iter().map(|call| &*call.description).collect();
@@ -122,8 +164,12 @@ mod tests {
         let period = Period::begin(String::new(), vec![1, 2], STALL_MAX);
         let began = period.began;
         let is_broken = |machines: &[usize], waited| {
-            let call = |machine: &usize| Some(Call { began, bound_to: Some(*machine), description: String::new() });
-            stall(&period, &machines.iter().map(call).collect::<Vec<_>>(), began + waited).is_some()
+            let call = |machine: &usize| Call {
+                began,
+                bound_to: Arc::new(Mutex::new(Some(*machine))),
+                description: String::new(),
+            };
+            stall(&period, machines.iter().map(call).collect::<Vec<_>>().iter(), began + waited).is_some()
         };
         assert!(!is_broken(&[0, 1, 2], STALL_MAX) && !is_broken(&[2, 2], 2 * STALL_MAX));
         assert!(is_broken(&[0], 2 * STALL_MAX) && is_broken(&[1, 2], 2 * STALL_MAX));

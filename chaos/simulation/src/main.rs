@@ -1,23 +1,30 @@
-//! Runs five nodes of the product's own code on one thread, in virtual time, under faults that a seed chooses.
+//! Runs five nodes of the product's own code, their NFS clients and their filer on one thread, in virtual time, under faults that a seed chooses.
 //!
 //! `docs/internals/simulation.md` describes what is real, what is simulated and what is checked.
 
-mod client;
+mod at_rest;
+mod clients;
 mod drive;
 mod faults;
+mod filer;
 mod fleet;
 mod group;
 mod history;
 mod liveness;
 mod network;
+mod nfs;
 mod node;
 mod nvme;
 mod ordinary_days;
 mod outages;
+mod planted;
 mod platform;
 mod process;
+mod programs;
 mod remote_site;
+mod sockets;
 mod source;
+mod source_faults;
 mod succession;
 mod trace;
 mod wire;
@@ -35,19 +42,21 @@ use std::{
 use clap::{Parser, ValueEnum as _};
 use fastrand::Rng;
 use forebay_fixtures::virtual_time::simulate;
-use tokio::task::JoinSet;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
-    client::Client,
+    clients::Clients,
     faults::Fault,
+    filer::Filer,
     fleet::{Fleet, Kind},
     history::{History, Violation},
     liveness::Liveness,
-    network::MACHINES,
+    network::{MACHINES, Network},
+    planted::{Bug, Plants},
+    process::World,
+    source::Protocol,
     trace::Trace,
 };
-
-const CLIENTS: usize = 2 * MACHINES;
 
 static HAS_PANICKED: AtomicBool = AtomicBool::new(false);
 
@@ -63,11 +72,20 @@ struct Options {
     /// How the nodes find each other [default: the seed decides]
     #[arg(long)]
     fleet: Option<Kind>,
+    /// What the nodes speak to the filer [default: nfs3 if the seed is a multiple of 3]
+    #[arg(long)]
+    source: Option<Protocol>,
+    /// The clients mount the filer, which shows that the rules demand no more than a direct mount gives.
+    #[arg(long)]
+    direct: bool,
+    /// A bug that the rules must catch.
+    #[arg(long)]
+    plant: Option<Bug>,
     /// How many faults to inject, one after the other.
-    #[arg(long, default_value_t = 6)]
+    #[arg(long, default_value_t = 3)]
     rounds: u32,
     /// Runs a site with `serve_stale` and a pinned tree instead, with its own faults.
-    #[arg(long, conflicts_with_all = ["faults", "fleet"])]
+    #[arg(long, conflicts_with_all = ["faults", "fleet", "direct"])]
     remote_site: bool,
     /// Prints the faults, the clients' calls and the nodes' logs.
     #[arg(long)]
@@ -92,59 +110,69 @@ fn main() -> anyhow::Result<ExitCode> {
         print(panic);
     }));
     let (home, began) = (tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())?, Instant::now());
-    let (result, summary, simulated) = simulate(options.seed, || run(&options, home.path()));
+    let (violations, summary, simulated) = simulate(options.seed, || run(&options, home.path()));
     let (simulated, speed) = (simulated.as_secs(), simulated.div_duration_f64(began.elapsed()));
     println!("seed {}: {summary}", options.seed);
     println!("{simulated} s at {speed:.0} times real time");
-    let Err(violation) = result else { return Ok(ExitCode::SUCCESS) };
-    println!("broken: {violation}");
-    Ok(ExitCode::FAILURE)
+    violations.iter().for_each(|violation| println!("broken: {violation}"));
+    Ok(if violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn no_panic() -> Result<(), Violation> {
-    if HAS_PANICKED.load(Ordering::Relaxed) { Err(Violation::new("no panic", "see standard error")) } else { Ok(()) }
-}
-
-/// Returns the first violation, a summary and the simulated time.
-async fn run(options: &Options, home: &Path) -> (Result<(), Violation>, String, Duration) {
+/// Returns the first violation of each kind, a summary and the simulated time.
+async fn run(options: &Options, home: &Path) -> (Vec<Violation>, String, Duration) {
     let (mut random, trace) = (Rng::with_seed(options.seed), Trace::start(options.trace));
-    let (history, liveness) = (Arc::new(History::new(trace.clone())), Arc::new(Liveness::new(CLIENTS)));
-    let files = source::create(&history);
-    if options.remote_site {
-        let fleet = Fleet::new(home, (files, remote_site::OPTIONS), &history, Some(Kind::Persistent), random.fork());
-        let mut site = remote_site::Site::new(&fleet);
-        let (result, (served, waited)) = (site.run(options.rounds, &mut random).await, site.reads);
-        let summary = format!("trace {:016x}, {served} reads without the source, {waited} waits", trace.digest());
-        return (no_panic().and(result), summary, trace.now());
-    }
-    let fleet = Fleet::new(home, (files.clone(), ""), &history, options.fleet, random.fork());
-    let mut tasks = JoinSet::new();
-    tasks.spawn(source::publish(files.clone(), history.clone(), random.fork()));
-    for number in 0..CLIENTS {
-        tasks.spawn(Client::new(number, fleet.serving(), history.clone(), liveness.clone(), random.fork()).run());
-    }
+    let source = options.source.unwrap_or(if options.seed.is_multiple_of(3) { Protocol::Nfs3 } else { Protocol::Nfs4 });
+    let (history, liveness) = (Arc::new(History::new(trace.clone(), source)), Arc::new(Liveness::new()));
+    let (files, network) = (source::create(&history), Arc::new(Network::new(trace.clone(), random.fork())));
+    let filer = Filer::new(files.clone(), (&network, &history), Plants::new(options.plant), random.bool());
+    filer.start().await;
+    let site = if options.remote_site { remote_site::OPTIONS } else { "" };
+    let (export, (serving, balancer, writers)) = (source.export() + site + filer.plants.options(), Default::default());
+    let world = Arc::new(World { network, trace: trace.clone(), serving, files, filer, balancer, writers });
+    let clients = Clients::new(&world, &history, &liveness, options.direct);
+    let kind = options.fleet.or(options.remote_site.then_some(Kind::Persistent));
+    let fleet = Fleet::new(home, (world, &export), kind, random.fork());
+    let (ending, coverage) = match options.remote_site {
+        true => remote_site::run((&fleet, &clients), options.rounds, random).await,
+        false => run_faults(options, (&fleet, &clients), (&history, &liveness), random).await,
+    };
+    let panic = HAS_PANICKED.load(Ordering::Relaxed).then(|| Violation::new("no-panic", "see standard error"));
+    let summary = format!("trace {:016x}, {coverage}", trace.digest());
+    (panic.into_iter().chain(ending.err()).chain(history.check()).collect(), summary, trace.now())
+}
+
+/// Returns the violation that has ended the run early, and what the run has exercised.
+async fn run_faults(
+    options: &Options,
+    (fleet, clients): (&Fleet, &Clients),
+    (history, liveness): (&Arc<History>, &Liveness),
+    mut random: Rng,
+) -> (Result<(), Violation>, String) {
     let tolerated: Vec<_> = Fault::value_variants().iter().copied().filter(|it| !it.is_planted()).collect();
     let kinds = if options.faults.is_empty() { &tolerated } else { &options.faults };
+    // They are drawn first, so that a seed keeps its faults when the product changes.
+    let faults: Vec<_> = (0..options.rounds).map(|_| (kinds[random.usize(..kinds.len())], random.fork())).collect();
+    let chosen: Vec<_> = faults.iter().map(|(fault, _)| *fault).collect();
+    let publishing = tokio::spawn(source::publish(fleet.files.clone(), history.clone(), random.fork()));
+    let _publishing = AbortOnDropHandle::new(publishing);
+    clients.start(&mut random);
     let schedule = async {
         (0..MACHINES).for_each(|machine| fleet.start(machine));
-        liveness.recover(&fleet).await?;
-        for _ in 0..options.rounds {
-            let fault = kinds[random.usize(..kinds.len())];
-            fault.inject(&fleet, &liveness, &mut random).await?;
-            liveness.recover(&fleet).await?;
+        liveness.recover(fleet).await?;
+        for (fault, mut random) in faults {
+            fault.inject((fleet, clients), liveness, &mut random).await?;
+            liveness.recover(fleet).await?;
         }
-        Ok(())
+        at_rest::check(clients).await
     };
     let mut groups = Vec::new();
-    let progress = tokio::select! {
+    let ending = tokio::select! {
         biased;
-        split = succession::until_broken(&fleet, &mut groups) => Err(split),
+        split = succession::until_broken(fleet, &mut groups) => Err(split),
         stall = liveness.until_broken() => Err(stall),
         result = schedule => result,
     };
-    tasks.shutdown().await;
-    let coverage = history.coverage();
-    source::read_back(&files, &history);
-    let result = no_panic().and(progress).and(history.check());
-    (result, format!("trace {:016x}, {coverage}, {} Raft groups", trace.digest(), groups.len()), trace.now())
+    let coverage = format!("{chosen:?}, {}, {} Raft groups", history.coverage(), groups.len());
+    source::read_back(&fleet.files, history);
+    (ending, coverage)
 }

@@ -1,36 +1,62 @@
-//! The network between machines. It delays and reorders messages, and can be blocked in each direction of each pair.
+//! The network between hosts: the nodes' machines, the filer and the clients. It delays and reorders the nodes' messages,
+//! and can be blocked in each direction of each pair.
 
 use std::{
-    collections::BTreeSet,
-    net::{Ipv4Addr, SocketAddr},
-    sync::{Arc, OnceLock},
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU16, Ordering},
+    },
     time::Duration,
 };
 
 use fastrand::Rng;
 use forebay_cache::ChunkService;
+use forebay_client::socket::Socket;
 use forebay_cluster::{
     control::{CallError, Handlers},
     transport::JoinHandler,
 };
 use forebay_meta::{raft::Endpoint, state::NodeId};
 use parking_lot::Mutex;
-use tokio::{sync::watch, time::sleep};
+use tokio::{
+    sync::{mpsc, watch},
+    time::sleep,
+};
 use tokio_util::sync::CancellationToken;
 
 use crate::trace::Trace;
 
+/// The nodes' machines are the first hosts.
 pub(crate) const MACHINES: usize = 5;
+/// The clients are the hosts after it.
+pub(crate) const FILER: usize = 100;
+pub(crate) const LATE_MAX: Duration = Duration::from_secs(15);
 /// One message in this many takes up to `DELAY_MAX_MS`. The others take no time.
 const DELAYED_ONE_IN: u32 = 4;
 const DELAY_MAX_MS: u64 = 8;
 /// In bytes per second.
 const SLOW_RATE: f64 = 100_000.0;
 
+const FIRST_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
+
+pub(crate) fn ip(host: usize) -> IpAddr {
+    Ipv4Addr::from_bits(FIRST_ADDRESS.to_bits() + host as u32).into()
+}
+
+pub(crate) fn host_of(address: IpAddr) -> usize {
+    let IpAddr::V4(address) = address else { panic!("no host has the address {address}") };
+    address.to_bits().wrapping_sub(FIRST_ADDRESS.to_bits()) as usize
+}
+
 /// The control address of a machine.
 pub(crate) fn address(machine: usize) -> SocketAddr {
-    (Ipv4Addr::new(10, 0, 0, machine as u8), 2051).into()
+    (ip(machine), 2051).into()
 }
+
+/// The end of its process, and its queue of connections.
+type Listener = (CancellationToken, mpsc::UnboundedSender<Socket>);
 
 /// What one process serves.
 #[derive(Default)]
@@ -53,15 +79,21 @@ pub(crate) struct Network {
     blocked: watch::Sender<BTreeSet<(usize, usize)>>,
     /// The machine that Raft's entries reach at [`SLOW_RATE`].
     pub(crate) slow: Mutex<Option<usize>>,
+    /// The machine whose calls may take up to [`LATE_MAX`] to reach the filer.
+    pub(crate) late: Mutex<Option<usize>>,
+    /// The machines whose connections to the filer are reset and refused.
+    severed: watch::Sender<BTreeSet<usize>>,
+    pub(crate) listeners: Mutex<BTreeMap<SocketAddr, Listener>>,
+    processes: AtomicU16,
     ports: Mutex<[Arc<Port>; MACHINES]>,
     random: Mutex<Rng>,
-    trace: Arc<Trace>,
+    pub(crate) trace: Arc<Trace>,
 }
 
 impl Network {
     pub(crate) fn new(trace: Arc<Trace>, random: Rng) -> Self {
-        let (blocked, slow, ports) = Default::default();
-        Self { blocked, slow, ports, random: Mutex::new(random), trace }
+        let (blocked, slow, late, severed, listeners, processes, ports) = Default::default();
+        Self { blocked, slow, late, severed, listeners, processes, ports, random: Mutex::new(random), trace }
     }
 
     pub(crate) fn open_port(&self, machine: usize) -> Arc<Port> {
@@ -86,6 +118,62 @@ impl Network {
 
     pub(crate) fn heal(&self) {
         self.blocked.send_modify(BTreeSet::clear);
+        self.severed.send_modify(BTreeSet::clear);
+    }
+
+    /// Separates a machine from the filer, until the network heals.
+    pub(crate) fn cut_source(&self, machine: usize, is_silent: bool) {
+        if is_silent {
+            self.block(machine, FILER);
+            self.block(FILER, machine);
+        } else {
+            self.severed.send_modify(|severed| severed.extend([machine]));
+        }
+    }
+
+    /// Resets and refuses the connections to the filer of exactly these machines.
+    pub(crate) fn sever(&self, machines: BTreeSet<usize>) {
+        self.severed.send_replace(machines);
+    }
+
+    pub(crate) fn is_severed(&self, from: usize, to: usize) -> bool {
+        from.max(to) == FILER && self.severed.borrow().contains(&from.min(to))
+    }
+
+    pub(crate) async fn until_severed(&self, from: usize, to: usize) {
+        if from.max(to) != FILER {
+            return std::future::pending().await;
+        }
+        let _ = self.severed.subscribe().wait_for(|severed| severed.contains(&from.min(to))).await;
+    }
+
+    pub(crate) fn is_blocked(&self, from: usize, to: usize) -> bool {
+        self.blocked.borrow().contains(&(from, to))
+    }
+
+    pub(crate) async fn until_open(&self, from: usize, to: usize) {
+        if self.is_blocked(from, to) {
+            let _ = self.blocked.subscribe().wait_for(|blocked| !blocked.contains(&(from, to))).await;
+        }
+    }
+
+    /// How long data on a connection takes. The filer's round trip is about 5 ms.
+    pub(crate) fn latency(&self, from: usize, to: usize) -> Duration {
+        let mut random = self.random.lock();
+        match from == FILER || to == FILER {
+            true if *self.late.lock() == Some(from) && random.bool() => LATE_MAX.mul_f64(random.f64()),
+            true => Duration::from_millis(random.u64(2..=3)),
+            false => Duration::from_millis(1),
+        }
+    }
+
+    pub(crate) fn any_machine(&self) -> usize {
+        self.random.lock().usize(..MACHINES)
+    }
+
+    /// A port that no other process has.
+    pub(crate) fn next_port(&self) -> u16 {
+        self.processes.fetch_add(1, Ordering::Relaxed) + 1
     }
 
     pub(crate) fn transfer_time(&self, to: Option<SocketAddr>, bytes: usize) -> Duration {
@@ -102,9 +190,7 @@ impl Network {
         if delay_ms > 0 {
             sleep(Duration::from_millis(delay_ms)).await;
         }
-        if self.blocked.borrow().contains(&(from.machine, to)) {
-            let _ = self.blocked.subscribe().wait_for(|blocked| !blocked.contains(&(from.machine, to))).await;
-        }
+        self.until_open(from.machine, to).await;
         self.trace.count((from.machine, to));
     }
 

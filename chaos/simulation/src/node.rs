@@ -5,15 +5,19 @@ use std::{fs, path::Path, sync::Arc};
 use forebay_cluster::membership::Cluster;
 use forebay_coherence::coherence::Coherence;
 use forebay_config::{ClusterFlags, Options, Settings};
-use forebay_meta::state::Home;
 use forebay_recovery::backup::RecoveryKey;
-use forebay_vfs::volume::Volume;
 
-use crate::{drive::NAME, network::address, wire::Wire};
+use crate::{
+    drive::NAME,
+    filer::LEASE,
+    network::{address, ip},
+    sockets::NFS_PORT,
+    wire::Wire,
+};
 
 pub(crate) const VOTERS: usize = 3;
-/// Longer than any client holds the lock.
-const GRACE_SECONDS: u32 = 2;
+/// Longer than a client takes to notice that it must reclaim.
+const GRACE_SECONDS: u32 = 10;
 
 pub(crate) const TOKEN: &str = "a token for the simulation";
 
@@ -25,8 +29,7 @@ pub(crate) struct Setup {
     pub(crate) has_persistent_disks: bool,
     pub(crate) token: &'static str,
     pub(crate) key: Option<RecoveryKey>,
-    /// Further options of the export, each after a comma.
-    pub(crate) options: &'static str,
+    pub(crate) export: String,
 }
 
 /// The defaults of `forebay serve`, with a cluster, one export and a store.
@@ -34,11 +37,11 @@ pub(crate) fn settings(machine: usize, data_dir: &Path, setup: Setup) -> Setting
     let token_file = data_dir.with_file_name("token");
     fs::write(&token_file, setup.token).expect("the directory is the run's own");
     let flags = Options {
-        listen: Some(address(machine)),
+        listen: Some((ip(machine), NFS_PORT).into()),
         data_dir: Some(data_dir.into()),
-        export: vec![
-            format!("/data=nfs3://source/data,*,rw,insecure,follow_clients=off{}", setup.options).as_str().into(),
-        ],
+        export: vec![setup.export.as_str().into()],
+        balancer: Some("any".into()),
+        lease_seconds: Some(LEASE.as_secs() as u32),
         ram_cache: Some("64MiB".into()),
         cache: vec!["nvme".into()],
         grace_seconds: Some(GRACE_SECONDS),
@@ -67,7 +70,6 @@ pub(crate) struct Node {
     pub(crate) wire: Wire,
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) coherence: Arc<Coherence>,
-    pub(crate) volume: Arc<dyn Volume>,
 }
 
 impl Node {
@@ -75,12 +77,7 @@ impl Node {
         let services = &assembled.services;
         let (cluster, coherence) =
             services.cluster.clone().zip(services.network.coherence().cloned()).expect("it is in a cluster");
-        let volume = services.server.namespace.tree().exports().first().expect("it has the export").volume.clone();
-        Self { assembled, wire, cluster, coherence, volume }
-    }
-
-    pub(crate) fn home(&self) -> Home {
-        self.assembled.services.server.home()
+        Self { assembled, wire, cluster, coherence }
     }
 
     /// The result of `/healthz`.

@@ -117,7 +117,7 @@ impl Day<'_> {
         tokio::spawn(host.clone().supervise(group::only(&[machine].into()), setup));
         if timeout(SLOW_BOOT, serving.wait_for(|all| all[machine].is_some())).await.is_ok() {
             return Err(Violation::new(
-                "one cluster",
+                "one-cluster",
                 format!("a test on machine {machine} has taken the cluster over"),
             ));
         }

@@ -121,6 +121,15 @@ impl<'a> Outage<'a> {
         self.0.recover().await;
     }
 
+    pub(crate) async fn overlook_replicas(self) {
+        for machine in &self.0.machines {
+            machine.end();
+            std::fs::remove_dir_all(&machine.drive.data_dir).expect("the directory is the run's own");
+        }
+        (0..MACHINES).for_each(|machine| self.0.start(machine));
+        self.0.recover().await;
+    }
+
     pub(crate) async fn second_bootstrap(self) {
         let machines = [0, 1, 2];
         for machine in machines {

@@ -1,38 +1,32 @@
-//! What the product's assembly gets in place of sockets, disks and a file server.
+//! What the product's assembly gets in place of sockets and disks.
 
 use std::{
     io,
     net::SocketAddr,
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, OnceLock},
 };
 
 use async_trait::async_trait;
 use forebay_assembly::Platform;
 use forebay_cache::{ChunkPeers, ChunkService};
+use forebay_client::socket::Dialer;
 use forebay_cluster::{
     host::JoinTransport,
     join::Seeds,
     membership::{Cluster, NodeOptions},
 };
 use forebay_exports::source::backends::Backends;
-use forebay_fixtures::{model::Files, upstream::Upstream};
 use forebay_meta::{backup::Seed, state::Identity};
 use forebay_recovery::Recovery;
+use forebay_server::front::listener::Listener;
 use forebay_store::{Cache, CacheOptions, OpenError, StoreOptions};
-use forebay_vfs::remote::RemoteSource;
-use parking_lot::Mutex;
-use tokio::net::TcpListener;
 use tokio_util::task::TaskTracker;
 
 use crate::{
     drive::{self, Drive},
+    sockets::Host,
     wire::Wire,
 };
-
-const SOURCE_LATENCY_US: u64 = 5_000;
 
 /// The surroundings of one process.
 pub(crate) struct Simulated {
@@ -43,10 +37,7 @@ pub(crate) struct Simulated {
     pub(crate) writer: TaskTracker,
     drive: Arc<Drive>,
     seeds: Arc<dyn Seeds>,
-    files: Files,
-    /// The source of the cache, and those that recovery opens and closes.
-    sources: Mutex<Vec<Arc<Upstream>>>,
-    is_cut: AtomicBool,
+    host: Host,
 }
 
 impl std::fmt::Debug for Simulated {
@@ -56,14 +47,8 @@ impl std::fmt::Debug for Simulated {
 }
 
 impl Simulated {
-    pub(crate) fn new(wire: Wire, drive: Arc<Drive>, seeds: Arc<dyn Seeds>, files: Files) -> Self {
-        let (recovery, writer, sources, is_cut) = Default::default();
-        Self { wire, recovery, writer, drive, seeds, files, sources, is_cut }
-    }
-
-    pub(crate) fn cut_source(&self, is_cut: bool) {
-        self.is_cut.store(is_cut, Ordering::Relaxed);
-        self.sources.lock().iter().for_each(|source| source.down.store(is_cut, Ordering::Relaxed));
+    pub(crate) fn new(wire: Wire, drive: Arc<Drive>, seeds: Arc<dyn Seeds>, host: Host) -> Self {
+        Self { wire, recovery: OnceLock::new(), writer: TaskTracker::new(), drive, seeds, host }
     }
 }
 
@@ -77,13 +62,8 @@ impl Backends for Simulated {
         (cache, Vec::new())
     }
 
-    fn substitute_source(&self) -> Option<Arc<dyn RemoteSource>> {
-        let source = Upstream::new(self.files.0.clone());
-        source.delay_us.store(SOURCE_LATENCY_US, Ordering::Relaxed);
-        source.may_close_early.store(true, Ordering::Relaxed);
-        source.down.store(self.is_cut.load(Ordering::Relaxed), Ordering::Relaxed);
-        self.sources.lock().push(source.clone());
-        Some(source)
+    fn dialer(&self) -> Dialer {
+        self.host.dialer()
     }
 
     fn seed(&self) -> Seed {
@@ -124,7 +104,7 @@ impl Platform for Simulated {
         self.wire.port.chunks.get_or_init(|| chunks);
     }
 
-    fn listen(&self, _: SocketAddr) -> io::Result<Option<TcpListener>> {
-        Ok(None)
+    fn listen(&self, address: SocketAddr) -> io::Result<Listener> {
+        Ok(Listener::Pipes(address, self.host.listen(address.port())))
     }
 }

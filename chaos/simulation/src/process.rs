@@ -12,9 +12,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     drive::Drive,
+    filer::Filer,
     network::{MACHINES, Network},
     node::{self, Node, Setup},
     platform::Simulated,
+    sockets::Host,
+    source::FILES,
     trace::Trace,
     wire::Wire,
 };
@@ -30,6 +33,11 @@ pub(crate) struct World {
     pub(crate) trace: Arc<Trace>,
     pub(crate) serving: watch::Sender<Serving>,
     pub(crate) files: Files,
+    pub(crate) filer: Arc<Filer>,
+    /// The parent of the tokens that reset the clients' connections.
+    pub(crate) balancer: Mutex<CancellationToken>,
+    /// The turn to write each data file.
+    pub(crate) writers: [tokio::sync::Mutex<()>; FILES],
 }
 
 #[derive(Clone)]
@@ -51,10 +59,11 @@ impl Machine {
     /// Runs a process, and another whenever it asks for a restart, until one is ended or fails.
     pub(crate) async fn supervise(self: Arc<Self>, seeds: Arc<dyn Seeds>, setup: Setup) -> anyhow::Result<()> {
         loop {
-            let World { network, files, .. } = &*self.world;
-            let wire = Wire::new(self.number, network.clone(), self.drive.clone());
+            let World { network, filer, .. } = &*self.world;
+            let wire = Wire::new(self.number, network.clone(), self.drive.clone(), filer.plants.bug);
             let (ended, (requests, receiver)) = (wire.port.closed.clone(), mpsc::channel(1));
-            let platform = Arc::new(Simulated::new(wire, self.drive.clone(), seeds.clone(), files.clone()));
+            let host = Host::new(network, self.number, ended.clone());
+            let platform = Arc::new(Simulated::new(wire, self.drive.clone(), seeds.clone(), host));
             let process = self
                 .process
                 .lock()
@@ -86,7 +95,7 @@ impl Machine {
         }
     }
 
-    /// Sends the clients of the node elsewhere.
+    /// Sends new connections elsewhere.
     pub(crate) fn withdraw(&self) -> Option<Arc<Node>> {
         let mut node = None;
         self.world.serving.send_modify(|serving| node = serving[self.number].take());
@@ -110,7 +119,6 @@ impl Machine {
             self.drive.note_time(search.metadata.read(|state| state.now_ms));
         }
         platform.wire.port.closed.cancel();
-        platform.cut_source(true);
         self.drive.replica.lock().cut_power();
         self.drive.nvme.cut_power();
         // Nothing that its tasks do has an effect any more, but they would slow the run.

@@ -7,14 +7,24 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use fastrand::Rng;
 use forebay_cache::manage::{Target, names, progress::Progress, selection::Selection, warm::WarmOptions};
-use forebay_fixtures::{File, superuser};
-use forebay_vfs::{Credentials, ObjectId, SetAttributes, SourceError};
+use forebay_fixtures::superuser;
+use forebay_proto::nfs4::Status;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::{fleet::Fleet, history::Violation, network::MACHINES, node::Node, source::value_of};
+use tokio_util::sync::DropGuard;
 
-pub(crate) const OPTIONS: &str = ",policy=read-mostly,actimeo=5,serve_stale=5m,no_root_squash";
+use crate::{
+    clients::{Clients, WORKSTATION},
+    fleet::Fleet,
+    history::Violation,
+    network::MACHINES,
+    nfs::{Access, File, Handle, Mount, Result, Route, Version},
+    node::Node,
+    planted::Bug,
+};
+
+pub(crate) const OPTIONS: &str = ",policy=read-mostly,actimeo=5,serve_stale=5m";
 const TIMEOUT: Duration = Duration::from_secs(5);
 const SERVE_STALE: Duration = Duration::from_secs(300);
 const FILES: usize = 9;
@@ -23,7 +33,7 @@ const READ_DEADLINE: Duration = Duration::from_secs(10);
 /// Nodes have joined, and agree on the ring, after this long.
 const SETTLING: Duration = Duration::from_secs(20);
 
-type Result<T> = std::result::Result<T, SourceError>;
+const USER: u32 = 1_000;
 
 #[derive(Default)]
 struct Tool {
@@ -33,7 +43,7 @@ struct Tool {
     acknowledged: u64,
     /// The source has refused the user, and nobody has changed the mode since.
     is_refused: bool,
-    pinned: Option<ObjectId>,
+    pinned: Option<Handle>,
 }
 
 impl Tool {
@@ -44,13 +54,14 @@ impl Tool {
     }
 }
 
-pub(crate) struct Site<'a> {
+struct Site<'a> {
     fleet: &'a Fleet,
+    clients: &'a Clients,
     tools: Vec<Tool>,
     is_cut: [bool; MACHINES],
     stopped: Option<usize>,
     /// The reads that nodes without the source have answered, and those that have waited.
-    pub(crate) reads: (usize, usize),
+    reads: (usize, usize),
 }
 
 fn directory_of(tool: usize) -> String {
@@ -61,55 +72,47 @@ fn path_of(tool: usize) -> String {
     format!("tools/{}/{tool}", directory_of(tool))
 }
 
-fn user() -> Credentials {
-    Credentials::new(1_000, 1_000, [])
-}
-
-async fn find(node: &Node, user: &Credentials, path: &str) -> Result<File> {
-    let mut file = node.volume.root(user).await?;
-    for name in path.split('/') {
-        file = node.volume.lookup(user, &file, name.as_bytes()).await?;
-    }
-    Ok(file)
-}
-
-async fn read(node: &Node, tool: usize, handle: Option<ObjectId>) -> Result<u64> {
-    let (volume, user) = (&node.volume, &user());
+async fn read(mount: &dyn Mount, tool: usize, handle: Option<&Handle>) -> Result<u64> {
     let file = match handle {
-        Some(id) => volume.resolve(user, id.fsid, &id.handle).await?,
-        None => find(node, user, &path_of(tool)).await?,
-    };
-    volume.refresh_to_open(user, &file).await?;
-    if !volume.access(user, &file).await?.read {
-        return Err(SourceError::Errno(libc::EACCES));
-    }
-    Ok(value_of(&volume.read(user, &file, 0, 8).await?.0))
-}
-
-/// Repeats a call as a hard mount does, for at most `limit`.
-async fn persist<T>(limit: Duration, call: impl AsyncFn() -> Result<T>) -> Result<T> {
-    let calls = async {
-        loop {
-            match call().await {
-                Err(SourceError::Unavailable) => sleep(Duration::from_secs(1)).await,
-                result => return result,
-            }
+        Some(handle) => mount.open_known(handle).await?,
+        None => {
+            mount
+                .open(&mount.find(&format!("tools/{}", directory_of(tool))).await?, &tool.to_string(), Access::Read)
+                .await?
         }
     };
-    timeout(limit, calls).await.unwrap_or(Err(SourceError::Unavailable))
+    let value = mount.read(&file, 0).await;
+    mount.close(&file).await;
+    value
+}
+
+/// A call that takes longer than `limit` fails with DELAY.
+async fn within<T>(limit: Duration, call: impl Future<Output = Result<T>>) -> Result<T> {
+    timeout(limit, call).await.unwrap_or(Err(Status::Delay))
+}
+
+/// Returns the violation that has ended the run, and what the run has exercised.
+pub(crate) async fn run(
+    (fleet, clients): (&Fleet, &Clients),
+    rounds: u32,
+    mut random: Rng,
+) -> (std::result::Result<(), Violation>, String) {
+    let mut site = Site::new(fleet, clients);
+    let ending = site.run(rounds, &mut random).await;
+    (ending, format!("{} reads without the source, {} waits", site.reads.0, site.reads.1))
 }
 
 impl<'a> Site<'a> {
-    pub(crate) fn new(fleet: &'a Fleet) -> Self {
+    fn new(fleet: &'a Fleet, clients: &'a Clients) -> Self {
         let mut tools: Vec<_> = (0..FILES).map(|_| Tool::default()).collect();
         for (number, tool) in tools.iter_mut().enumerate() {
             fleet.files.put(&path_of(number), tool.next_value().to_be_bytes());
             fleet.files.chmod(&path_of(number), 0o644);
         }
-        Self { fleet, tools, is_cut: [false; MACHINES], stopped: None, reads: (0, 0) }
+        Self { fleet, clients, tools, is_cut: [false; MACHINES], stopped: None, reads: (0, 0) }
     }
 
-    pub(crate) async fn run(&mut self, rounds: u32, random: &mut Rng) -> std::result::Result<(), Violation> {
+    async fn run(&mut self, rounds: u32, random: &mut Rng) -> std::result::Result<(), Violation> {
         (0..MACHINES).for_each(|machine| self.fleet.start(machine));
         self.restore().await?;
         self.lose_node_without_pin(random).await?;
@@ -127,6 +130,13 @@ impl<'a> Site<'a> {
         Ok(())
     }
 
+    /// A new client of a node, until the guard is dropped. Every other node gets NFSv3 clients.
+    fn mount(&self, machine: usize, uid: u32) -> (Arc<dyn Mount>, DropGuard) {
+        let version = if machine.is_multiple_of(2) { Version::Nfs41 } else { Version::Nfs3 };
+        let (client, host) = self.clients.mount(WORKSTATION, (Route::Prefers(machine), version), uid);
+        (client.mount.clone(), host.closed.drop_guard())
+    }
+
     fn nodes(&self) -> Vec<(usize, Arc<Node>)> {
         self.fleet.serving.borrow().iter().enumerate().filter_map(|(at, node)| Some((at, node.clone()?))).collect()
     }
@@ -134,14 +144,11 @@ impl<'a> Site<'a> {
     fn cut(&mut self, is_cut: [bool; MACHINES]) {
         self.fleet.trace.log(format!("machines without the source: {is_cut:?}"));
         self.is_cut = is_cut;
-        (0..MACHINES).for_each(|machine| self.fleet.cut_source(machine, is_cut[machine]));
+        self.fleet.network.sever((0..MACHINES).filter(|machine| is_cut[*machine]).collect());
     }
 
     async fn start(&mut self, machines: impl IntoIterator<Item = usize>) {
         machines.into_iter().for_each(|machine| self.fleet.start(machine));
-        // A process exists as soon as its task has run, and does nothing until later.
-        sleep(Duration::from_millis(1)).await;
-        self.cut(self.is_cut);
         sleep(SETTLING).await;
     }
 
@@ -155,8 +162,12 @@ impl<'a> Site<'a> {
         self.cut([false; MACHINES]);
         let stopped = self.stopped.take();
         self.start(stopped).await;
-        let is_whole = async || if self.fleet.is_whole() { Ok(()) } else { Err(SourceError::Unavailable) };
-        persist(6 * SETTLING, is_whole).await.map_err(|_| Violation::new("liveness", "the cluster stays incomplete"))
+        let until_whole = async {
+            while !self.fleet.is_whole() {
+                sleep(Duration::from_secs(1)).await;
+            }
+        };
+        timeout(6 * SETTLING, until_whole).await.map_err(|_| Violation::new("liveness", "the cluster stays incomplete"))
     }
 
     /// Does what `forebay pin` does.
@@ -179,10 +190,11 @@ impl<'a> Site<'a> {
             };
             join_all(nodes.iter().map(pin)).await;
         }
+        let (mount, _mounted) = self.mount(nodes[0].0, 0);
         for (number, tool) in self.tools.iter_mut().enumerate() {
-            tool.pinned = find(&nodes[0].1, &superuser(), &path_of(number)).await.ok().map(|file| file.id());
+            tool.pinned = mount.find(&path_of(number)).await.ok();
         }
-        progress.failures().first().map_or(Ok(()), |failure| Err(Violation::new("no error", format!("{failure:?}"))))
+        progress.failures().first().map_or(Ok(()), |failure| Err(Violation::new("no-error", format!("{failure:?}"))))
     }
 
     /// Right after a pin, all public files must outlast a cut, a power failure and the loss of a machine.
@@ -238,10 +250,10 @@ impl<'a> Site<'a> {
                 // The change meets nodes that are stopped or cut off. Then the link fails, and all may restart at once.
                 self.cut(std::array::from_fn(|other| other == machine && random.bool()));
                 let nodes: Vec<_> = self.nodes().into_iter().filter(|(at, _)| !self.is_cut[*at]).collect();
-                let (at, node) = &nodes[random.usize(..nodes.len())];
+                let (at, _) = &nodes[random.usize(..nodes.len())];
                 self.fleet.trace.log(format!("change {change} of file {tool} at machine {at}"));
-                let changed = self.change(node, tool, change).await;
-                changed.map_err(|error| Violation::new("no error", format!("change {change}: {error}")))?;
+                let changed = self.change(*at, tool, change).await;
+                changed.map_err(|error| Violation::new("no-error", format!("change {change}: {error:?}")))?;
                 self.cut([true; MACHINES]);
                 if random.bool() {
                     self.restart_all().await;
@@ -251,26 +263,26 @@ impl<'a> Site<'a> {
         Ok(())
     }
 
-    async fn change(&mut self, node: &Node, number: usize, kind: u8) -> Result<()> {
-        let (files, tool, path) = (&self.fleet.files, &mut self.tools[number], &path_of(number));
-        let (volume, root, limit) = (&node.volume, &superuser(), 6 * SETTLING);
-        let with_mode = |mode| SetAttributes { mode: Some(mode), ..SetAttributes::default() };
+    async fn change(&mut self, machine: usize, number: usize, kind: u8) -> Result<()> {
+        let [(root, _mounted), (user, _also_mounted)] = [0, USER].map(|uid| self.mount(machine, uid));
+        let (files, tool, path, limit) = (&self.fleet.files, &mut self.tools[number], &path_of(number), 6 * SETTLING);
         match kind {
             6..=8 => {
                 let value = tool.next_value();
-                let write = async |file: &File| {
-                    volume.write(root, file, 0, Bytes::copy_from_slice(&value.to_be_bytes()), true).await.map(drop)
-                };
-                let replace = async || {
-                    let directory = &find(node, root, &format!("tools/{}", directory_of(number))).await?;
-                    let (new, name) = (&Bytes::from("new"), &Bytes::from(number.to_string()));
-                    let mode = with_mode(files.stat(path).mode);
-                    write(&volume.create(root, directory, new, false, &mode).await?.file).await?;
-                    forebay_fixtures::rename_in(&**volume, root, directory, (new, name)).await
+                let replace = async {
+                    let directory = &root.find(&format!("tools/{}", directory_of(number))).await?;
+                    let file = root.open(directory, "new", Access::Create).await?;
+                    root.chmod(&file.handle, files.stat(path).mode).await?;
+                    root.write(&file, 0, value).await?;
+                    root.close(&file).await;
+                    root.rename(directory, "new", &number.to_string()).await
                 };
                 match kind {
-                    6 => persist(limit, replace).await?,
-                    _ => persist(limit, async || write(&find(node, root, path).await?).await).await?,
+                    6 => within(limit, replace).await?,
+                    _ => {
+                        within(limit, async { root.write(&File::unopened(root.find(path).await?), 0, value).await })
+                            .await?
+                    }
                 }
                 tool.acknowledged = value;
             }
@@ -279,16 +291,15 @@ impl<'a> Site<'a> {
                 tool.is_refused = false;
             }
             _ => {
-                let chmod = async || {
-                    volume.set_attributes(root, &find(node, root, path).await?, &with_mode(0o600), false).await
-                };
                 match kind {
-                    9 => persist(limit, chmod).await?,
+                    9 => within(limit, async { root.chmod(&root.find(path).await?, 0o600).await }).await?,
                     _ => files.chmod(path, 0o600),
                 }
                 sleep(TIMEOUT).await;
-                tool.is_refused = persist(limit, async || read(node, number, None).await).await
-                    == Err(SourceError::Errno(libc::EACCES));
+                tool.is_refused = within(limit, read(&*user, number, None)).await == Err(Status::Access);
+                if self.fleet.filer.plants.bug == Some(Bug::ForgottenRefusal) {
+                    within(limit, async { root.chmod(&root.find(path).await?, 0o644).await }).await?;
+                }
             }
         }
         Ok(())
@@ -296,11 +307,14 @@ impl<'a> Site<'a> {
 
     /// Checks the rules, and returns the machines and files whose reads have waited.
     async fn read_all(&mut self) -> std::result::Result<Vec<(usize, usize)>, Violation> {
-        let (nodes, began, mut waiting) = (self.nodes(), Instant::now(), Vec::new());
-        let calls = nodes.iter().flat_map(|node| (0..FILES).map(move |tool| (node, tool)));
-        let calls = calls.flat_map(|(node, tool)| [None, self.tools[tool].pinned].map(|handle| (node, tool, handle)));
-        let reads = calls.map(async |((machine, node), tool, handle)| {
-            (*machine, tool, handle.is_some(), persist(READ_DEADLINE, async || read(node, tool, handle).await).await)
+        let (began, mut waiting) = (Instant::now(), Vec::new());
+        let mounts: Vec<_> =
+            self.nodes().into_iter().map(|(machine, _)| (machine, self.mount(machine, USER))).collect();
+        let calls = mounts.iter().flat_map(|mount| (0..FILES).map(move |tool| (mount, tool)));
+        let calls =
+            calls.flat_map(|(mount, tool)| [None, self.tools[tool].pinned.clone()].map(|handle| (mount, tool, handle)));
+        let reads = calls.map(async |((machine, (mount, _)), tool, handle)| {
+            (*machine, tool, handle.is_some(), within(READ_DEADLINE, read(&**mount, tool, handle.as_ref())).await)
         });
         for (machine, number, by_handle, result) in join_all(reads).await {
             let call = format!("file {number} at machine {machine}, by handle: {by_handle}, gives {result:?}");
@@ -311,14 +325,14 @@ impl<'a> Site<'a> {
                 None => true,
             };
             match result {
-                Ok(value) if value < tool.acknowledged => return broken("acknowledged mutations are visible"),
-                Ok(value) if is_too_old(value) => return broken("bounded staleness"),
-                Ok(_) if tool.is_refused => return broken("refused users stay refused"),
+                Ok(value) if value < tool.acknowledged => return broken("acknowledged-mutations-are-visible"),
+                Ok(value) if is_too_old(value) => return broken("bounded-staleness"),
+                Ok(_) if tool.is_refused => return broken("refused-users-stay-refused"),
                 Ok(_) => self.reads.0 += usize::from(self.is_cut[machine]),
-                Err(SourceError::Unavailable) => waiting.push((machine, number)),
-                Err(SourceError::Errno(libc::EACCES)) => {}
-                Err(SourceError::Stale) if by_handle => {}
-                Err(_) => return broken("no error"),
+                Err(Status::Delay) => waiting.push((machine, number)),
+                Err(Status::Access) => {}
+                Err(Status::Stale) if by_handle => {}
+                Err(_) => return broken("no-error"),
             }
         }
         self.reads.1 += waiting.len();

@@ -5,7 +5,44 @@ use std::{sync::Arc, time::Duration};
 use fastrand::Rng;
 use forebay_fixtures::model::{Content, Files};
 
-use crate::history::{History, Register};
+use crate::{
+    clients::CLIENTS,
+    history::{History, Register},
+    network::{FILER, ip},
+    nfs::EXPORT,
+    sockets::NFS_PORT,
+};
+
+/// What the nodes speak to the filer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Protocol {
+    Nfs4,
+    Nfs3,
+}
+
+impl Protocol {
+    /// The nodes' export, which has the default options but for its access.
+    pub(crate) fn export(self) -> String {
+        let (scheme, mount) =
+            if self == Self::Nfs4 { ("nfs", String::new()) } else { ("nfs3", format!(",mountport={NFS_PORT}")) };
+        format!("{EXPORT}={scheme}://{}:{NFS_PORT}{EXPORT},*,rw,insecure,no_root_squash{mount}", ip(FILER))
+    }
+}
+
+/// A file with a counter, which its own lock guards.
+pub(crate) const INSIDE: &str = "locks/inside";
+/// The same for NFSv4 clients only. An NFSv3 WRITE names no lock, so no server can refuse it for a lost one.
+pub(crate) const FENCED: &str = "locks/fenced";
+/// A file whose lock guards the counter in another one.
+pub(crate) const BESIDE: &str = "locks/beside";
+pub(crate) const BESIDE_COUNTER: &str = "locks/counter";
+/// A file whose first bytes get shared and exclusive locks.
+pub(crate) const RECORDS: &str = "locks/records";
+
+/// The file that only one client locks.
+pub(crate) fn own_lock(client: usize) -> String {
+    format!("locks/own-{client}")
+}
 
 /// The number of files of each kind. Every node is then likely to own some.
 pub(crate) const FILES: usize = 12;
@@ -23,7 +60,12 @@ pub(crate) fn value_of(bytes: &[u8]) -> u64 {
 
 pub(crate) fn create(history: &History) -> Files {
     let files = Files::default();
-    files.create("locks", Content::EMPTY_DIRECTORY);
+    files.create("created", Content::EMPTY_DIRECTORY);
+    let locked = [INSIDE, FENCED, BESIDE, BESIDE_COUNTER, RECORDS]
+        .map(str::to_owned)
+        .into_iter()
+        .chain((0..CLIENTS).map(own_lock));
+    locked.for_each(|path| files.put(&path, 0_u64.to_be_bytes()));
     for file in 0..FILES {
         let (path, value) = (format!("data/{file}"), history.unique_value());
         files.put(&path, "");
@@ -61,7 +103,7 @@ pub(crate) async fn publish(files: Files, history: Arc<History>, mut random: Rng
 /// Adds what the source has at the end to the history, where a lost write then shows.
 pub(crate) fn read_back(files: &Files, history: &History) {
     for file in 0..FILES {
-        let value = value_of(&files.get(&format!("data/{file}"))[offset(file) as usize..]);
+        let value = value_of(&files.get(&format!("data/{file}"))[offset(file) as usize..][..8]);
         history.read(Register::Data(file), history.now(), value);
     }
     for directory in 0..DIRECTORIES {

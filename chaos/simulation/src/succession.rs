@@ -20,7 +20,7 @@ pub(crate) async fn until_broken(fleet: &Fleet, groups: &mut Vec<(Vec<u8>, Insta
         let regression = fleet.machines.iter().find_map(|it| Some((it.number, it.drive.regression.get()?)));
         if let Some((machine, lost)) = regression {
             return Violation::new(
-                "no harm",
+                "no-harm",
                 format!("machine {machine} restores a state {lost:?} older than its own"),
             );
         }
@@ -29,7 +29,7 @@ pub(crate) async fn until_broken(fleet: &Fleet, groups: &mut Vec<(Vec<u8>, Insta
             let (Some(lease), Some(authority)) = (*node.cluster.lease.borrow(), node.wire.port.authority.get()) else {
                 continue;
             };
-            let broken = |what| Violation::new("one cluster", format!("machine {} {what}", node.wire.port.machine));
+            let broken = |what| Violation::new("one-cluster", format!("machine {} {what}", node.wire.port.machine));
             let identity = node.cluster.plane.read(|state| state.identity.clone());
             if *id.get_or_insert_with(|| identity.clone()) != identity {
                 return broken("serves another cluster ID");
@@ -38,7 +38,7 @@ pub(crate) async fn until_broken(fleet: &Fleet, groups: &mut Vec<(Vec<u8>, Insta
                 None if !fleet.is_operator_acting.load(Ordering::Relaxed)
                     && serving.iter().flatten().any(|other| has_quorum_beside(other, authority)) =>
                 {
-                    return Violation::new("no harm", "an automatic restore replaces a group that has a quorum");
+                    return Violation::new("no-harm", "an automatic restore replaces a group that has a quorum");
                 }
                 None => groups.push((authority.clone(), Instant::now())),
                 Some(at) if groups.get(at + 1).is_some_and(|(_, since)| lease.sent > *since) => {

@@ -31,7 +31,9 @@ use tokio::sync::mpsc;
 
 use crate::{
     drive::Drive,
-    network::{Network, Port, address},
+    network::{Network, Port, address, ip},
+    planted::Bug,
+    sockets::NFS_PORT,
 };
 
 const OTHER_NODE: &str = "another node has this address";
@@ -45,11 +47,12 @@ pub(crate) struct Wire {
     network: Arc<Network>,
     drive: Arc<Drive>,
     member: Arc<OnceLock<(NodeId, Locate)>>,
+    bug: Option<Bug>,
 }
 
 impl Wire {
-    pub(crate) fn new(machine: usize, network: Arc<Network>, drive: Arc<Drive>) -> Self {
-        Self { port: network.open_port(machine), network, drive, member: Arc::default() }
+    pub(crate) fn new(machine: usize, network: Arc<Network>, drive: Arc<Drive>, bug: Option<Bug>) -> Self {
+        Self { port: network.open_port(machine), network, drive, member: Arc::default(), bug }
     }
 
     /// Sends a request to a member. `accept` also gets the sender.
@@ -122,7 +125,11 @@ impl Host for Wire {
     async fn listen(&self, join: Arc<dyn JoinHandler>) -> anyhow::Result<[String; 3]> {
         let _ = self.port.join.set(join);
         // Without a chunk address, the product opens no socket to this node.
-        Ok([String::new(), String::new(), address(self.port.machine).to_string()])
+        Ok([
+            SocketAddr::new(ip(self.port.machine), NFS_PORT).to_string(),
+            String::new(),
+            address(self.port.machine).to_string(),
+        ])
     }
 
     async fn open(
@@ -165,7 +172,9 @@ impl JoinTransport for Wire {
 impl Control for Wire {
     async fn call(&self, to: NodeId, topic: Topic, message: Bytes, timeout: Duration) -> Result<Bytes, CallError> {
         let reply = self.ask(to, timeout, |port, from| {
-            let handler = port.handlers.find(topic as u32).ok_or("nobody answers on this topic yet")?;
+            let is_omitted = topic == Topic::Invalidation && self.bug == Some(Bug::NoInvalidation);
+            let handler =
+                port.handlers.find(topic as u32).filter(|_| !is_omitted).ok_or("nobody answers on this topic yet")?;
             Ok(async move { handler.answer(from, message).await.expect("nodes understand each other") })
         });
         reply.await

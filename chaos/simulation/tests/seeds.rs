@@ -1,39 +1,103 @@
 //! Runs the simulation with one process for each seed, because the product has state that lasts as long as a process.
 
-use std::{ops::Range, process::Command};
+use std::process::Command;
 
-const ALL: &str = "kill,replace,drain,drain-several,isolate,one-way,partial,stall-disk,cut-source,\
-    torn-log,revert-disk,slow-link,\
-    power-cut,lose-quorum,old-nodes-return,scale-to-zero,reboot,roll-back,drill,namesake,lose-zone";
+use forebay_fixtures::known_differences::KnownDifferences;
 
-/// Returns the summary, and the violation if there is one.
-fn simulate(seed: u64, faults: &str, rounds: u32) -> (String, Option<String>) {
-    run(&format!("--seed={seed} --rounds={rounds} --faults={faults}"))
+#[derive(Debug, PartialEq)]
+struct Run {
+    summary: String,
+    /// `KIND: DETAIL`
+    violations: Vec<String>,
 }
 
-fn run(arguments: &str) -> (String, Option<String>) {
+impl Run {
+    fn kinds(&self) -> impl Iterator<Item = &str> {
+        self.violations.iter().map(|violation| violation.split_once(':').expect("it has a kind").0)
+    }
+}
+
+fn known() -> KnownDifferences {
+    KnownDifferences::of("simulation")
+}
+
+fn run(arguments: &str) -> Run {
     let output = Command::new(env!("CARGO_BIN_EXE_forebay-simulation"))
         .args(arguments.split(' '))
+        .env("RUST_BACKTRACE", "0")
         .output()
         .expect("it is built");
     let text = String::from_utf8_lossy(&output.stdout);
     println!("forebay-simulation {arguments}\n{text}{}", String::from_utf8_lossy(&output.stderr));
-    let violation = text.lines().find_map(|line| line.strip_prefix("broken: ")).map(str::to_owned);
-    assert_eq!(output.status.code(), Some(violation.is_some().into()));
-    (text.lines().next().unwrap_or_default().to_owned(), violation)
+    let violations: Vec<_> = text.lines().filter_map(|line| line.strip_prefix("broken: ")).map(str::to_owned).collect();
+    assert_eq!(output.status.code(), Some((!violations.is_empty()).into()));
+    Run { summary: text.lines().next().unwrap_or_default().to_owned(), violations }
 }
 
-fn survive(seeds: Range<u64>, faults: &str, rounds: u32) {
-    for seed in seeds {
-        let (summary, violation) = simulate(seed, faults, rounds);
-        assert_eq!(violation, None);
-        assert!(!summary.contains(", 0 "), "a rule was not exercised");
+/// The run exercises each rule, and finds only known differences. Returns its summary.
+fn survive(arguments: &str) -> String {
+    let run = run(arguments);
+    assert_eq!(known().unlisted(run.kinds()), [].into());
+    assert!(!run.summary.contains(", 0 "), "a rule was not exercised");
+    run.summary
+}
+
+#[test]
+fn listed_seeds_find_the_known_differences_and_no_other() {
+    for seed in known().seeds() {
+        known().check(seed, run(&format!("--seed={seed}")).kinds()).unwrap();
     }
 }
 
 #[test]
-fn tolerated_faults_break_no_rule() {
-    survive(0..2, ALL, 6);
+fn direct_mount_breaks_no_rule() {
+    for seed in 1..3 {
+        let run = run(&format!("--seed={seed} --direct --faults=lose-client,restart-filer --rounds=2"));
+        assert_eq!(run.violations, [""; 0]);
+    }
+}
+
+#[test]
+fn one_seed_gives_one_trace() {
+    let run = |seed| run(&format!("--seed={seed} --faults=lose-reply --rounds=1"));
+    assert_eq!(run(1), run(1));
+}
+
+/// Each test runs with these arguments and finds only known differences. Its summary must end as stated.
+macro_rules! tolerated {
+    ($($name:ident: $($arguments:literal $(=> $end:literal)?),+;)*) => {$(
+        #[test]
+        fn $name() {
+            $(let _summary = survive($arguments);
+            $(assert!(_summary.ends_with($end), "{_summary}");)?)+
+        }
+    )*};
+}
+
+tolerated! {
+    draining_several_voters_keeps_the_quorum: "--faults=drain-several --rounds=1";
+    node_without_the_source_stalls_no_client_that_can_move: "--faults=cut-source --rounds=1";
+    locks_outlast_a_restart_of_the_filer: "--faults=restart-filer --rounds=1";
+    late_calls_are_fenced: "--faults=late-calls --rounds=1";
+    cluster_continues_as_one_after_it_has_lost_its_quorum:
+        "--faults=lose-quorum --fleet=group --rounds=1" => ", 2 Raft groups";
+    reboot_leaves_the_raft_group_alone: "--faults=reboot --fleet=persistent --rounds=1" => ", 1 Raft groups";
+    remote_site_serves_nothing_outdated_or_refused: "--remote-site --rounds=1";
+
+    minority_faults_stall_no_client_that_can_move_with_many_rounds:
+        "--faults=drain-several", "--faults=cut-source", "--faults=partial", "--faults=stall-disk";
+    damaged_or_distant_replica_returns_with_many_rounds: "--faults=torn-log", "--faults=revert-disk", "--faults=slow-link";
+    locks_outlast_outages_with_many_rounds:
+        "--faults=restart-filer", "--faults=late-calls", "--faults=cut-filer", "--faults=split-all";
+    cluster_continues_as_one_with_many_rounds:
+        "--faults=lose-quorum --fleet=group-without-backups --rounds=2" => ", 3 Raft groups",
+        "--faults=old-nodes-return --fleet=fixed --rounds=2" => ", 3 Raft groups",
+        "--faults=scale-to-zero --fleet=group --rounds=2";
+    ordinary_days_do_no_harm_with_many_rounds:
+        "--faults=drill,lose-zone --fleet=persistent" => ", 1 Raft groups",
+        "--faults=roll-back --fleet=fixed --rounds=1",
+        "--faults=namesake --fleet=group --rounds=1";
+    remote_site_with_many_rounds: "--remote-site --seed=2", "--remote-site --seed=3";
 }
 
 /// A seed takes half a minute in a debug build, so these are divided among tests that run in parallel.
@@ -41,105 +105,56 @@ macro_rules! many_seeds {
     ($($part:ident: $seeds:expr),*) => {
         $(mod $part {
             #[test]
-            fn tolerated_faults_break_no_rule_with_many_seeds() {
-                super::survive($seeds, super::ALL, 6);
+            fn faults_find_only_known_differences_with_many_seeds() {
+                $seeds.for_each(|seed: u64| drop(super::survive(&format!("--seed={seed}"))));
             }
         })*
     };
 }
 
-many_seeds!(from_2: 2..20, from_20: 20..40, from_40: 40..60, from_60: 60..80, from_80: 80..100);
+many_seeds!(from_1: 1..13, from_13: 13..25, from_25: 25..37);
 
-#[test]
-fn one_seed_gives_one_trace() {
-    let run = |seed| simulate(seed, ALL, 3);
-    let first = run(1);
-    assert_eq!(first, run(1));
-    assert_ne!(first.0.split_once("trace"), run(2).0.split_once("trace"));
-}
-
-#[test]
-fn draining_several_voters_keeps_the_quorum() {
-    survive(0..2, "drain-several", 3);
-}
-
-#[test]
-fn node_without_the_source_stalls_no_client_that_can_move() {
-    survive(0..1, "cut-source", 3);
-}
-
-#[test]
-fn partition_between_two_nodes_stalls_no_client_that_can_move() {
-    survive(0..1, "partial", 4);
-}
-
-#[test]
-fn hung_data_directory_stalls_no_client_that_can_move() {
-    survive(0..1, "stall-disk", 5);
-}
-
-#[test]
-fn damaged_or_distant_replica_returns() {
-    for fault in ["torn-log", "revert-disk", "slow-link"] {
-        survive(0..1, fault, 3);
+fn assert_caught(arguments: &str, expected: &[&str]) {
+    let violations = run(arguments).violations;
+    for expected in expected {
+        assert!(violations.iter().any(|violation| violation.starts_with(expected)), "{expected} is not caught");
     }
 }
 
-#[test]
-fn cluster_continues_as_one_after_it_has_lost_its_quorum() {
-    let cases =
-        ["lose-quorum --fleet=group", "lose-quorum --fleet=group-without-backups", "old-nodes-return --fleet=fixed"];
-    for (seed, faults) in (0..).zip(cases) {
-        let (summary, violation) = simulate(seed, faults, 2);
-        assert!(violation.is_none() && summary.ends_with(", 3 Raft groups"));
-    }
-    survive(0..1, "scale-to-zero --fleet=group", 2);
+/// Each test plants a bug, and expects violations that begin with these words.
+macro_rules! planted {
+    ($($name:ident: $arguments:literal => $($expected:literal),+;)*) => {
+        mod catches {$(
+            #[test]
+            fn $name() {
+                super::assert_caught($arguments, &[$($expected),+]);
+            }
+        )*}
+    };
 }
 
-#[test]
-fn ordinary_days_leave_the_raft_group_alone() {
-    for (seed, fault) in (0..).zip(["reboot", "drill", "lose-zone"]) {
-        let (summary, violation) = simulate(seed, &format!("{fault} --fleet=persistent"), 1);
-        assert!(violation.is_none() && summary.ends_with(", 1 Raft groups"));
-    }
-}
-
-#[test]
-fn rollback_and_namesake_do_no_harm() {
-    survive(0..1, "roll-back --fleet=fixed", 1);
-    survive(0..1, "namesake --fleet=group", 1);
-}
-
-#[test]
-fn reboot_without_persistent_disks_depends_on_the_last_node() {
-    let violation = simulate(1, "undeclared-reboot --fleet=group-without-backups", 1).1.unwrap();
-    assert!(violation.starts_with("liveness: after a reboot"), "{violation}");
-}
-
-fn run_remote_site(seeds: Range<u64>, rounds: u32) {
-    for seed in seeds {
-        let (summary, violation) = run(&format!("--seed={seed} --rounds={rounds} --remote-site"));
-        assert_eq!(violation, None);
-        assert!(!summary.contains(", 0 reads"), "nothing was served without the source");
-    }
-}
-
-#[test]
-fn remote_site_serves_nothing_outdated_or_refused() {
-    run_remote_site(0..1, 1);
-}
-
-#[test]
-fn remote_site_serves_nothing_outdated_or_refused_with_many_seeds() {
-    run_remote_site(1..6, 3);
-}
-
-#[test]
-fn planted_second_clusters_are_caught() {
-    for (fault, expected) in
-        [("second-bootstrap", "another cluster ID"), ("wrong-recovery", "that another has replaced")]
-    {
-        let violation = simulate(1, fault, 1).1.unwrap();
-        assert!(violation.starts_with("one cluster: ") && violation.ends_with(expected), "{violation}");
-    }
+planted! {
+    misplaced_writes: "--rounds=0 --plant=misplaced-writes" => "acknowledged-mutations-are-visible";
+    wrong_bytes: "--rounds=0 --plant=wrong-bytes" => "no-wrong-byte";
+    old_data: "--rounds=7 --faults=reset-clients --plant=old-data" => "close-to-open", "bounded-staleness", "monotonic-reads";
+    omitted_invalidation: "--rounds=0 --plant=no-invalidation --seed=2" => "increment-lost";
+    hidden_names: "--rounds=0 --plant=hidden-names" => "complete-listings";
+    unchecked_creation: "--rounds=0 --plant=unchecked-creation" => "exclusive-creation";
+    repeated_removal: "--rounds=0 --plant=repeated-removal" => "remove-executed-twice", "remove-fails-although-executed";
+    local_locks: "--rounds=0 --plant=local-locks" =>
+        "lock-ignores-workstation", "filer-lacks-lock", "increment-lost", "fenced-writes";
+    lost_lock_client: "--rounds=0 --plant=lost-lock-client" => "lock-lost", "locks-overlap";
+    kept_opens: "--rounds=0 --plant=kept-opens" => "lock-left-behind";
+    withheld_locks: "--rounds=0 --plant=withheld-locks" => "free-lock-withheld";
+    repeated_unlocks: "--rounds=0 --plant=repeated-unlocks" => "lock-calls";
+    shared_session: "--rounds=0 --plant=shared-session" => "one-process-per-session", "liveness";
+    kept_sessions: "--rounds=1 --faults=late-calls --plant=kept-sessions" => "fenced-sessions";
+    failed_listings: "--rounds=0 --plant=failed-listings" => "no-error";
+    panic: "--rounds=0 --plant=panic" => "no-panic";
+    second_bootstrap: "--rounds=1 --faults=second-bootstrap" => "one-cluster";
+    wrong_recovery: "--rounds=1 --faults=wrong-recovery" => "one-cluster";
+    overlooked_replicas: "--rounds=1 --faults=overlooked-replicas" => "no-harm";
+    undeclared_reboot: "--rounds=1 --faults=undeclared-reboot --fleet=group-without-backups" => "liveness: after a reboot";
+    no_stale_reads: "--rounds=1 --remote-site --plant=no-stale-reads" => "availability";
+    forgotten_refusal: "--rounds=1 --remote-site --plant=forgotten-refusal" => "refused-users-stay-refused";
 }

@@ -518,7 +518,7 @@ fn record_of(info: &DelegationInfo) -> DelegationRecord {
         home: NodeId(0),
         number: 1,
         what: forebay_cluster::codec::encode(&payload),
-        is_to_write: false,
+        reserved: Default::default(),
         is_revoked: false,
     }
 }
