@@ -167,7 +167,8 @@ class ClientCaches:
 
     def _named_inodes(self, step: Step) -> list[int | None]:
         """Returns what each of a step's paths leads to, without following a last symbolic link."""
-        return [self._tree.inodes.get(self._resolve(path)[-1]) for path in self._sequence.paths(step)]
+        places = map(os.path.split, self._sequence.paths(step))
+        return [self._tree.inodes.get(f"{self._resolve(parent or '.')[-1]}/{name}") for parent, name in places]
 
     def _concerned_inodes(self, step: Step) -> set[int]:
         """Returns the objects on a step's paths, and those that it lists."""

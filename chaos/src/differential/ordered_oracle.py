@@ -45,7 +45,8 @@ def check(step: Step, volume: Volume, situation: Situation, seen: Result, direct
 def _family(step: Step, volume: Volume, situation: Situation, difference: Difference) -> str | None:
     """Returns the kind of a difference that has one cause under several verbs."""
     errors, flags = _errors(difference), situation.flags
-    if situation.is_retry and (difference.seen in _ALREADY_DONE or (situation.is_name_reused and not errors)):
+    meets_other_object = situation.is_name_reused and all(error in _ALREADY_DONE for error in errors)
+    if situation.is_retry and (difference.seen in _ALREADY_DONE or meets_other_object):
         return "retry-executed-again"
     if "lock" in flags and difference.seen in _NO_LOCKS and (volume.source == 3 or volume.connections == "1"):
         return "lock-refused"

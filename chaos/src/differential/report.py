@@ -30,6 +30,8 @@ REQUIRED_IF_ORDERED = {
     "lost replies": 3,
     "sequences across a drain": 1,
 }
+# A seed has more ordered sequences than this, also on an emulated machine. A shorter script repeats differences.
+MIN_GENERATED = 20
 # The share of the lock sequences that must not be left open.
 MIN_LOCK_SHARE = 0.75
 
@@ -52,7 +54,8 @@ def missing_coverage(script: Script, counts: Counter[str]) -> list[str]:
     if len(script.sequences) == 1:
         return []
     required = {name: 1.0 for kind in kinds for name in REQUIRED.get(kind, ()) if len(script.volumes) > 1}
-    required |= {name: kinds["ordered"] * least // 100 for name, least in REQUIRED_IF_ORDERED.items()}
+    if kinds["ordered"] >= MIN_GENERATED:
+        required |= {name: kinds["ordered"] * least // 100 for name, least in REQUIRED_IF_ORDERED.items()}
     required["lock sequences"] = kinds["locks"] * MIN_LOCK_SHARE
     return [name for name, least in required.items() if counts[name] < least]
 

@@ -86,6 +86,6 @@ class ClientCachesTest(unittest.TestCase):
         ):
             self.assertEqual(last(steps).follows_out_of_band_change, follows, steps)
         self.assertTrue(last("a-4.1 open r,direct f; filer unlink f; a-4.1 pread 0").is_nameless)
-        for name, is_reused in (("f", True), ("h", False)):
-            steps = f"a-3 unanswered rename f old; filer create {name} b-10; - kill a"
-            self.assertEqual(last(steps, "nodes=3").is_name_reused, is_reused)
+        for change, is_reused in (("create f b-10", True), ("symlink missing f", True), ("create h b-10", False)):
+            steps = f"a-3 unanswered rename f old; filer {change}; - kill a"
+            self.assertEqual(last(steps, "nodes=3").is_name_reused, is_reused, change)

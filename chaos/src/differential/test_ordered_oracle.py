@@ -67,6 +67,10 @@ class OrderedOracleTest(unittest.TestCase):
             found = verdict(action, situation, seen, OK | NEW, volume)
             self.assertEqual(found and found.kind, kind, (action, situation, seen))
 
+    def test_retry_may_not_succeed_where_the_first_call_was_refused(self) -> None:
+        found = verdict("- kill a", replace(RETRY, is_name_reused=True), OK | NEW, {"outcome": "EEXIST"})
+        self.assertEqual(found and found.kind, "retry-executed-again")
+
     def test_report_has_one_kind_for_each_difference_and_the_shortest_script_of_each_kind(self) -> None:
         sequence = next(each for each in generate(1).sequences if each.kind == "ordered")
         failures = [Failure(sequence, index, kind, []) for index, kind in ((5, "x"), (4, "y"), (3, "x"))]
