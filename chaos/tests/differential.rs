@@ -1,4 +1,4 @@
-//! One seed of the differential test. `docs/internals/chaos.md` says how to run more.
+//! Some seeds of the differential test. `docs/internals/chaos.md` says how to run more.
 
 use std::process::Command;
 
@@ -7,6 +7,7 @@ use forebay_chaos::{
     differential::{Work, run},
     lab,
 };
+use forebay_fixtures::known_differences::KnownDifferences;
 
 #[test]
 fn oracle_finds_planted_faults_and_scripts_repeat() -> Result<()> {
@@ -22,11 +23,16 @@ fn files_in_use_survive_their_replacement() -> Result<()> {
     Ok(())
 }
 
+/// The seeds of the known differences, and one more.
 #[test]
 fn applications_see_what_a_direct_mount_shows() -> Result<()> {
-    let seed = crate::seed();
-    let report = run(&Work::Seed(seed), None, None)?;
-    ensure!(!report.has_differences, "seed {seed}:\n{}", report.text);
-    print!("seed {seed}: {}", report.text);
+    let known = KnownDifferences::of("differential");
+    let mut seeds = known.seeds();
+    seeds.insert(crate::seed());
+    for seed in seeds {
+        let report = run(&Work::Seed(seed), None, None)?;
+        print!("seed {seed}: {}", report.text);
+        known.check(seed, report.kinds()).map_err(anyhow::Error::msg)?;
+    }
     Ok(())
 }

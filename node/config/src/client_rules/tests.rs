@@ -314,7 +314,7 @@ proptest! {
         rules in any_rules(),
         network in prop::sample::select(&NETWORKS[..]),
     ) {
-        let stored = export(&line(&rules)).former_meaning();
+        let stored = export(&line(&rules)).former_access();
         let before = ExportSettings::new("/t", "nfs://filer/t", stored.iter().map(String::as_str)).unwrap();
         for change in [format!("{network}(rw)"), format!("{network},rw")] {
             let after = changed(&before, &change).with_defaults().unwrap();
