@@ -175,9 +175,9 @@ impl Control for Wire {
             let is_omitted = topic == Topic::Invalidation && self.bug == Some(Bug::NoInvalidation);
             let handler =
                 port.handlers.find(topic as u32).filter(|_| !is_omitted).ok_or("nobody answers on this topic yet")?;
-            Ok(async move { handler.answer(from, message).await.expect("nodes understand each other") })
+            Ok(async move { handler.answer(from, message).await })
         });
-        reply.await
+        reply.await?.ok_or_else(|| CallError::Unknown(format!("a request on {topic:?} is refused")))
     }
 }
 

@@ -59,8 +59,8 @@ fn direct_mount_breaks_no_rule() {
 
 #[test]
 fn one_seed_gives_one_trace() {
-    let run = |seed| run(&format!("--seed={seed} --faults=lose-reply --rounds=1"));
-    assert_eq!(run(1), run(1));
+    let [first, second] = ["--faults=lose-reply --rounds=1"; 2].map(run);
+    assert_eq!(first, second);
 }
 
 /// Each test runs with these arguments and finds only known differences. Its summary must end as stated.

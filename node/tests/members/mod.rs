@@ -29,6 +29,7 @@ mod removed;
 mod restore;
 mod samples;
 mod source_locks;
+mod source_owners;
 mod source_restart;
 mod stall;
 mod standalone;
