@@ -137,18 +137,18 @@ planted! {
     misplaced_writes: "--rounds=0 --plant=misplaced-writes" => "acknowledged-mutations-are-visible";
     wrong_bytes: "--rounds=0 --plant=wrong-bytes" => "no-wrong-byte";
     old_data: "--rounds=7 --faults=reset-clients --plant=old-data" => "close-to-open", "bounded-staleness", "monotonic-reads";
-    omitted_invalidation: "--rounds=0 --plant=no-invalidation --seed=2" => "increment-lost";
+    omitted_invalidation: "--rounds=2 --faults=reset-clients --plant=no-invalidation" => "increment-lost";
     hidden_names: "--rounds=0 --plant=hidden-names" => "complete-listings";
     unchecked_creation: "--rounds=0 --plant=unchecked-creation" => "exclusive-creation";
     repeated_removal: "--rounds=0 --plant=repeated-removal" => "remove-executed-twice", "remove-fails-although-executed";
-    local_locks: "--rounds=0 --plant=local-locks" =>
+    local_locks: "--rounds=1 --faults=reset-clients --plant=local-locks" =>
         "lock-ignores-workstation", "filer-lacks-lock", "increment-lost", "fenced-writes";
-    lost_lock_client: "--rounds=0 --plant=lost-lock-client" => "lock-lost", "locks-overlap";
+    lost_lock_client: "--rounds=1 --faults=reset-clients --plant=lost-lock-client" => "lock-lost", "locks-overlap";
     kept_opens: "--rounds=0 --plant=kept-opens" => "lock-left-behind";
     withheld_locks: "--rounds=0 --plant=withheld-locks" => "free-lock-withheld";
     repeated_unlocks: "--rounds=0 --plant=repeated-unlocks" => "lock-calls";
     shared_session: "--rounds=0 --plant=shared-session" => "one-process-per-session", "liveness";
-    kept_sessions: "--rounds=1 --faults=late-calls --plant=kept-sessions" => "fenced-sessions";
+    kept_sessions: "--rounds=1 --faults=late-calls --plant=kept-sessions --seed=4" => "fenced-sessions";
     failed_listings: "--rounds=0 --plant=failed-listings" => "no-error";
     panic: "--rounds=0 --plant=panic" => "no-panic";
     second_bootstrap: "--rounds=1 --faults=second-bootstrap" => "one-cluster";

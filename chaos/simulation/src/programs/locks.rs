@@ -137,7 +137,9 @@ impl<'a> Held<'a> {
 
     fn check_filer(&self) {
         let filer = &self.client.world.filer;
-        if !self.may_be_lost() && !filer.is_in_grace() && !filer.holds(self.path, self.lock) {
+        // A restarted filer keeps the NLM locks of direct mounts in its store, but does not list them by inode.
+        let is_unlisted = self.client.route == Route::Filer && filer.has_restarted_since(self.requested);
+        if !self.may_be_lost() && !is_unlisted && !filer.is_in_grace() && !filer.holds(self.path, self.lock) {
             let detail = format!("{:?} of {} in {}", self.lock, self.client.name, self.path);
             self.client.history.notice_of_locks("filer-lacks-lock", detail);
         }

@@ -27,8 +27,8 @@ const EXPORTS: [(&str, &str); 2] = [("short", "no_root_squash"), ("long", "no_ro
 /// Their further options from cluster version 5 on. The source forgets its locks, so the lock that must last is local.
 const OPTIONS_OF_VERSION_5: [&str; 2] = [",locks=local", ",serve_stale=1d"];
 /// Two spellings of the same options.
-const RESPELLINGS: [(&str, &str); 3] =
-    [("delegations=on", "delegations=read"), ("clients=1", "1"), ("(insecure,", "(")];
+const RESPELLINGS: [(&str, &str); 4] =
+    [("delegations=on", "delegations=read"), ("clients=1", "1"), ("(insecure,", "("), (",sec=sys:krb5p)", ")")];
 const HOLDER: &str = "holder";
 /// What the files hold while a sample is written, and afterwards.
 const STORED: u8 = 0;
@@ -183,7 +183,7 @@ impl Sample {
     }
 
     async fn open(self) {
-        if self.has_version_5() {
+        if self.release == "3764348d" && self.has_version_5() {
             self.open_without_source().await;
         }
         let mut farm = self.farm();
@@ -312,7 +312,12 @@ fn check_exports(farm: &Farm, manifest: &Manifest) {
             .filter(is_given)
             .find(|export| export.0 == *name)
             .unwrap_or_else(|| panic!("{name} in {listed:?}"));
-        let is_kept = |option: &String| option.starts_with("source_quotas=") || today(&found.1).contains(option);
+        // The flavours are stated for the export, or in each of its client rules.
+        let has_flavours = |options: &[String]| options.iter().any(|option| option.contains("sec=sys:krb5p"));
+        assert_eq!(has_flavours(options), has_flavours(&found.1), "{options:?} became {found:?}");
+        let is_kept = |option: &String| {
+            option.starts_with("source_quotas=") || option == "sec=sys:krb5p" || today(&found.1).contains(option)
+        };
         assert!(today(options).iter().all(is_kept), "{options:?} became {found:?}");
     }
 }
