@@ -10,14 +10,15 @@ use tokio::{
 };
 
 use crate::{
-    clients::{Clients, WORKSTATION},
+    clients::Clients,
     history::Violation,
+    network::{Protocol, WORKSTATION},
     nfs::{Route, Version},
     programs::{
         Client,
         locks::{WHOLE, hold},
     },
-    source::{Protocol, RECORDS},
+    source::RECORDS,
 };
 
 /// Waiting programs get their locks one after the other, and an NFSv3 client asks only every 30 s.

@@ -9,16 +9,12 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use crate::{
     history::History,
     liveness::Liveness,
-    network::{FILER, MACHINES},
+    network::{CLIENTS, FILER, MACHINES, WORKSTATION},
     nfs::{self, Route, Transport, Version},
     process::World,
     programs::{Client, files, locks, names},
     sockets::Host,
 };
-
-pub(crate) const CLIENTS: usize = 2 * MACHINES;
-/// The number of the workstation, and of any other machine without files of its own.
-pub(crate) const WORKSTATION: usize = CLIENTS;
 
 struct Running {
     client: Arc<Client>,

@@ -7,7 +7,7 @@ use forebay_fixtures::linearizability::{At, Op, violation};
 use forebay_vfs::locks::RangeLock;
 use parking_lot::Mutex;
 
-use crate::{source::Protocol, trace::Trace};
+use crate::{network::Protocol, trace::Trace};
 
 #[derive(Clone, Debug)]
 pub(crate) struct Violation {

@@ -9,8 +9,10 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::{fleet::Fleet, history::Violation, outages::OUTAGE_MAX};
+use crate::{fleet::Fleet, history::Violation};
 
+/// No outage lasts this long, unless the operator's recovery is refused for good.
+pub(crate) const OUTAGE_MAX: Duration = Duration::from_secs(120);
 /// The longest that a call may wait, unless its client stays with a sick node.
 pub(crate) const STALL_MAX: Duration = Duration::from_secs(20);
 /// The same after an outage, from when the machines run and reach each other.

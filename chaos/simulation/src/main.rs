@@ -4,6 +4,7 @@
 
 mod at_rest;
 mod clients;
+mod compound;
 mod drive;
 mod faults;
 mod filer;
@@ -51,10 +52,9 @@ use crate::{
     fleet::{Fleet, Kind},
     history::{History, Violation},
     liveness::Liveness,
-    network::{MACHINES, Network},
+    network::{MACHINES, Network, Protocol},
     planted::{Bug, Plants},
     process::World,
-    source::Protocol,
     trace::Trace,
 };
 

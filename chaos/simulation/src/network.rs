@@ -28,8 +28,18 @@ use tokio_util::sync::CancellationToken;
 
 use crate::trace::Trace;
 
+/// What the nodes speak to the filer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Protocol {
+    Nfs4,
+    Nfs3,
+}
+
 /// The nodes' machines are the first hosts.
 pub(crate) const MACHINES: usize = 5;
+pub(crate) const CLIENTS: usize = 2 * MACHINES;
+/// The number of the workstation, and of any other machine without files of its own.
+pub(crate) const WORKSTATION: usize = CLIENTS;
 /// The clients are the hosts after it.
 pub(crate) const FILER: usize = 100;
 pub(crate) const LATE_MAX: Duration = Duration::from_secs(15);

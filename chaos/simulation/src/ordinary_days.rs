@@ -12,10 +12,10 @@ use crate::{
     fleet::Fleet,
     group,
     history::Violation,
-    liveness::{Liveness, STALL_MAX},
+    liveness::{Liveness, OUTAGE_MAX, STALL_MAX},
     network::MACHINES,
     node::{Setup, TOKEN},
-    outages::{OUTAGE_MAX, drain, pause, shuffled},
+    outages::{drain, pause, shuffled},
 };
 
 const OTHER_TOKEN: &str = "the token of another cluster";

@@ -8,12 +8,9 @@ use tokio::time::sleep;
 
 use crate::{
     fleet::{Fleet, Kind},
-    liveness::Liveness,
+    liveness::{Liveness, OUTAGE_MAX},
     network::MACHINES,
 };
-
-/// No outage lasts this long, unless the operator's recovery is refused for good.
-pub(crate) const OUTAGE_MAX: Duration = Duration::from_secs(120);
 
 pub(crate) async fn pause(random: &mut Rng, limit_ms: u64) {
     sleep(Duration::from_millis(random.u64(..limit_ms))).await;

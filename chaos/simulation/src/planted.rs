@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use crate::compound::Compound;
 use bytes::Bytes;
 use forebay_proto::{
     nfs4::{
@@ -15,8 +16,6 @@ use forebay_proto::{
     xdr::Opaque,
 };
 use parking_lot::Mutex;
-
-use crate::filer::Compound;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Bug {

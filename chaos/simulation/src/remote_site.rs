@@ -15,10 +15,10 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::DropGuard;
 
 use crate::{
-    clients::{Clients, WORKSTATION},
+    clients::Clients,
     fleet::Fleet,
     history::Violation,
-    network::MACHINES,
+    network::{MACHINES, WORKSTATION},
     nfs::{Access, File, Handle, Mount, Result, Route, Version},
     node::Node,
     planted::Bug,

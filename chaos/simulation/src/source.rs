@@ -6,19 +6,10 @@ use fastrand::Rng;
 use forebay_fixtures::model::{Content, Files};
 
 use crate::{
-    clients::CLIENTS,
     history::{History, Register},
-    network::{FILER, ip},
-    nfs::EXPORT,
+    network::{CLIENTS, FILER, Protocol, ip},
     sockets::NFS_PORT,
 };
-
-/// What the nodes speak to the filer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Protocol {
-    Nfs4,
-    Nfs3,
-}
 
 impl Protocol {
     /// The nodes' export, which has the default options but for its access.
@@ -29,6 +20,8 @@ impl Protocol {
     }
 }
 
+/// The export, at the filer and at the nodes.
+pub(crate) const EXPORT: &str = "/data";
 /// A file with a counter, which its own lock guards.
 pub(crate) const INSIDE: &str = "locks/inside";
 /// The same for NFSv4 clients only. An NFSv3 WRITE names no lock, so no server can refuse it for a lost one.

@@ -11,11 +11,11 @@ use crate::{
     filer::LEASE,
     fleet::Fleet,
     history::Violation,
-    liveness::{Liveness, STALL_MAX},
-    network::MACHINES,
-    outages::{OUTAGE_MAX, pause},
+    liveness::{Liveness, OUTAGE_MAX, STALL_MAX},
+    network::{MACHINES, Protocol},
+    outages::pause,
     programs::locks::{WHOLE, hold},
-    source::{Protocol, RECORDS, own_lock},
+    source::{RECORDS, own_lock},
 };
 
 /// Long enough for most programs to have a call in flight, and shorter than a node's timeout.

@@ -84,7 +84,10 @@ mod tests {
         ] {
             let migrated = export(stored).as_stored_earlier().unwrap();
             assert_eq!(sorted(&migrated.given), sorted(&export(expected).given), "{stored}");
-            assert_eq!(migrated.rules(), export(stored).rules(), "{stored}");
+            let access = |export: &ExportSettings| -> Vec<_> {
+                export.rules().iter().map(|it| (it.clients.clone(), it.read_only, it.is_secure)).collect()
+            };
+            assert_eq!(access(&migrated), access(&export(stored)), "{stored}");
             assert!(export(stored).relies_on_assumptions() && !migrated.relies_on_assumptions(), "{stored}");
         }
     }

@@ -7,8 +7,7 @@ use forebay_fixtures::model::Files;
 use forebay_proto::nfs4::{Op, OpReply, Status};
 use forebay_server::server::inspection::StateReport;
 
-use super::Compound;
-use crate::{history::History, source::FENCED};
+use crate::{compound::Compound, history::History, source::FENCED};
 
 type SessionId = [u8; 16];
 

@@ -2,7 +2,6 @@
 //! and grace period. The nodes' calls pass the [`audit`].
 
 mod audit;
-mod compound;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -37,13 +36,13 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use self::audit::Audit;
-pub(crate) use self::compound::Compound;
 use crate::{
+    compound::Compound,
     history::History,
     network::{FILER, MACHINES, Network, host_of},
-    nfs::EXPORT,
     planted::Plants,
     sockets::{Host, NFS_PORT, for_each_record, send_record},
+    source::EXPORT,
 };
 
 /// Of the filer's clients and the nodes', and the filer's grace period.

@@ -17,9 +17,6 @@ use parking_lot::Mutex;
 
 pub(crate) use self::transport::{Route, Transport};
 
-/// The export, at the filer and at the nodes.
-pub(crate) const EXPORT: &str = "/data";
-
 /// An error is the status that reaches the program, in NFSv4's numbers. IO stands for a lost lock.
 pub(crate) type Result<T> = std::result::Result<T, Status>;
 pub(crate) type Handle = Bytes;

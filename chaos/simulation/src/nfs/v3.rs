@@ -22,8 +22,8 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{Access, EXPORT, File, Handle, Locked, Mount, Result, Route, Transport, lockd::Daemons};
-use crate::source::value_of;
+use super::{Access, File, Handle, Locked, Mount, Result, Route, Transport, lockd::Daemons};
+use crate::source::{EXPORT, value_of};
 
 /// The default of `timeo`.
 const RETRANSMIT_TIMEOUT: Duration = Duration::from_secs(60);

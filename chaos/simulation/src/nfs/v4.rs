@@ -16,10 +16,13 @@ use forebay_vfs::locks::RangeLock;
 use tokio::time::sleep;
 
 use super::{
-    Access, EXPORT, File, Handle, Locked, Mount, Result, Transport,
+    Access, File, Handle, Locked, Mount, Result, Transport,
     v4_session::{Client, Replies, extent, putfh, share_access},
 };
-use crate::{filer::LEASE, source::value_of};
+use crate::{
+    filer::LEASE,
+    source::{EXPORT, value_of},
+};
 
 /// A blocked lock is requested again this often.
 const LOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     history::History,
     liveness::Liveness,
+    network::WORKSTATION,
     nfs::{Handle, Mount, Result, Route},
     process::World,
 };
@@ -50,7 +51,7 @@ impl Client {
     }
 
     pub(crate) fn is_workstation(&self) -> bool {
-        self.route == Route::Filer && self.number == crate::clients::WORKSTATION
+        self.route == Route::Filer && self.number == WORKSTATION
     }
 
     /// No job may fail.

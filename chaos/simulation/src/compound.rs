@@ -16,7 +16,7 @@ pub(crate) struct Compound {
 
 impl Compound {
     /// `None` for any other call.
-    pub(super) fn decode(Call { header: rpc, arguments }: &Call) -> Option<Self> {
+    pub(crate) fn decode(Call { header: rpc, arguments }: &Call) -> Option<Self> {
         if (rpc.program, rpc.version, rpc.procedure) != (nfs4::PROGRAM, nfs4::VERSION, nfs4::PROC_COMPOUND) {
             return None;
         }
@@ -26,7 +26,7 @@ impl Compound {
         Some(Self { xid: rpc.xid, header, ops })
     }
 
-    pub(super) fn record(&self, header: &CallHeader) -> Bytes {
+    pub(crate) fn record(&self, header: &CallHeader) -> Bytes {
         forebay_client::compound_record(self.xid, &header.credential, self.header.minor_version, &self.ops).to_bytes()
     }
 
