@@ -5,15 +5,6 @@ use crate::{ConfigError, ExportSettings, changed_options};
 /// Stored options that those releases gave the meaning of an unstated one.
 const FORMER_DEFAULTS: [&str; 2] = ["policy=close-to-open", "locks=on"];
 
-/// Today's form of an option. `None` if it has no effect.
-pub(crate) fn current_option(option: &str) -> Option<String> {
-    match option {
-        "delegations=on" => Some("delegations=read".into()),
-        "source_quotas=auto" | "source_quotas=none" => None,
-        _ => Some(option.into()),
-    }
-}
-
 impl ExportSettings {
     /// The options that spell out the access that those releases have assumed.
     pub fn former_access(&self) -> Vec<String> {

@@ -278,11 +278,20 @@ impl ExportSettings {
             return Err(invalid("a component of the name is longer than 255 bytes or contains a NUL"));
         }
         let source = SourceConfig::parse(url).map_err(|what| invalid(&format!("source `{url}`: {what}")))?;
-        let given: Vec<_> = options.filter_map(crate::earlier_releases::current_option).collect();
+        let given: Vec<_> = options.filter_map(current_option).collect();
         let notation = Notation::parse(&given).map_err(|what| invalid(&what))?;
         let mut export = Self::with_clients((name, url), source, notation.stored(&given), notation);
         export.apply_others().map_err(|what| invalid(&what))?;
         Ok(export)
+    }
+}
+
+/// Today's form of an option that an earlier release may have stored. `None` if it has no effect.
+fn current_option(option: &str) -> Option<String> {
+    match option {
+        "delegations=on" => Some("delegations=read".into()),
+        "source_quotas=auto" | "source_quotas=none" => None,
+        _ => Some(option.into()),
     }
 }
 
