@@ -125,6 +125,9 @@ class Descriptor:
         is_mapped = "mmap" in self._flags
         match verb, *arguments:
             case "pread", offset:
+                if "direct" in self._flags:
+                    # A node cannot see O_DIRECT, so the first read of a range may be a second old.
+                    os.pread(number, READ_BYTES, int(offset))
                 data = _load(number, int(offset)) if is_mapped else os.pread(number, READ_BYTES, int(offset))
                 return {"data .": content.summarize(data)}
             case "pwrite", offset, name:

@@ -19,8 +19,6 @@ Result = tuple[Facts, Facts]
 # What a change gets if it has been made before.
 _ALREADY_DONE = ("EEXIST", "ENOENT", "ENOTEMPTY")
 _NO_LOCKS = ("ENOLCK", "ENOTSUPP")
-# The steps whose results follow from an object's attributes. Linux omits a truncation to the size that it knows.
-_OF_ATTRIBUTES = ("stat", "fstat", "ls-lR", "access", "getfacl", "nfs4_getfacl", "getfattr", "truncate")
 
 
 @dataclass(frozen=True)
@@ -38,11 +36,11 @@ def check(step: Step, volume: Volume, situation: Situation, seen: Result, direct
         return None
     # An error explains the other differences.
     differences = sorted(returned + stored, key=lambda each: not _errors(each))
-    kind = _family(step, volume, situation, differences[0]) or _spell_out(step, differences[0])
+    kind = _family(volume, situation, differences[0]) or _spell_out(step, differences[0])
     return Verdict(kind, differences, step.is_change or step.verb == "open")
 
 
-def _family(step: Step, volume: Volume, situation: Situation, difference: Difference) -> str | None:
+def _family(volume: Volume, situation: Situation, difference: Difference) -> str | None:
     """Returns the kind of a difference that has one cause under several verbs."""
     errors, flags = _errors(difference), situation.flags
     meets_other_object = situation.is_name_reused and all(error in _ALREADY_DONE for error in errors)
@@ -50,20 +48,6 @@ def _family(step: Step, volume: Volume, situation: Situation, difference: Differ
         return "retry-executed-again"
     if "lock" in flags and difference.seen in _NO_LOCKS and (volume.source == 3 or volume.connections == "1"):
         return "lock-refused"
-    if situation.is_nameless and difference.seen == "ESTALE":
-        return "nameless-file-lost"
-    if not situation.follows_out_of_band_change or "lock" in flags:
-        return None
-    if errors:
-        return "old-attributes" if errors == ["EACCES"] else None
-    if step.verb in _OF_ATTRIBUTES:
-        return None if difference.key.startswith("listing") else "old-attributes"
-    if step.verb == "pread" and "direct" in flags:
-        return "old-direct-read"
-    if step.verb in ("pread", "pwrite") and "direct" not in flags and step.machine.option == "noac":
-        is_append = step.verb == "pwrite" and "append" in flags
-        # Each GETATTR of NFSv3 is exact.
-        return None if step.version == "3" else "noac-append" if is_append else "noac-data"
     return None
 
 

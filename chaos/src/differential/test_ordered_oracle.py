@@ -16,8 +16,7 @@ from settings import Volume
 DEFAULT, NFS3 = Volume("v"), Volume("v", source=3)
 OK, NEW, OLD = {"outcome": "ok"}, {"data .": "new"}, {"data .": "old"}
 PLAIN, OUT_OF_BAND = Situation(), Situation(follows_out_of_band_change=True)
-DIRECT, APPENDING = replace(OUT_OF_BAND, flags=("r", "direct")), replace(OUT_OF_BAND, flags=("rw", "append"))
-LOCKING, NAMELESS = Situation(flags=("rw", "lock")), Situation(flags=("rw",), is_nameless=True)
+LOCKING = Situation(flags=("rw", "lock"))
 RETRY = Situation(is_retry=True)
 
 
@@ -44,18 +43,8 @@ class OrderedOracleTest(unittest.TestCase):
     def test_kind_of_a_known_cause_covers_no_other_fault(self) -> None:
         stale, refused = {"outcome": "ESTALE"}, {"outcome": "ENOLCK"}
         for action, situation, seen, volume, kind in (
-            ("a-3 pread 0", DIRECT, OK | OLD, DEFAULT, "old-direct-read"),
-            ("a-3 pread 0", replace(DIRECT, follows_out_of_band_change=False), OK | OLD, DEFAULT, "pread-data"),
-            ("a-3 pread 0", DIRECT, stale, DEFAULT, "pread-ESTALE"),
-            ("a-4.1-noac pwrite 0 b-10", APPENDING, OK | OLD, DEFAULT, "noac-append"),
-            ("a-4.1-noac pread 0", APPENDING, OK | OLD, DEFAULT, "noac-data"),
-            ("a-3-noac pwrite 0 b-10", APPENDING, OK | OLD, DEFAULT, "pwrite-data"),
-            ("a-4.1-noac pread 0", replace(OUT_OF_BAND, flags=("rw", "lock")), OK | OLD, DEFAULT, "pread-data"),
-            ("a-4.1-noac read f", OUT_OF_BAND, OK | OLD, DEFAULT, "read-data"),
-            ("a-4.1-noac stat f", OUT_OF_BAND, OK | OLD, DEFAULT, "old-attributes"),
-            ("a-4.1-noac stat f", PLAIN, OK | OLD, DEFAULT, "stat-data"),
-            ("a-4.2 pwrite 0 b-10", NAMELESS, stale | NEW, DEFAULT, "nameless-file-lost"),
-            ("a-4.2 pwrite 0 b-10", NAMELESS, OK | OLD, DEFAULT, "pwrite-data"),
+            ("a-3 pread 0", OUT_OF_BAND, OK | OLD, DEFAULT, "pread-data"),
+            ("a-3 pread 0", LOCKING, stale, NFS3, "pread-ESTALE"),
             ("a-3 pwrite 0 b-10", LOCKING, refused | OLD, NFS3, "lock-refused"),
             ("a-3 pwrite 0 b-10", LOCKING, refused | OLD, DEFAULT, "pwrite-ENOLCK"),
             ("- kill a", RETRY, NEW | {"outcome": "ENOENT"}, DEFAULT, "retry-executed-again"),

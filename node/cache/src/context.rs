@@ -11,7 +11,9 @@ use std::{
 use bytes::Bytes;
 use forebay_percore::ReadMostly;
 use forebay_vfs::{
-    Credentials, SeekWhat, SourceFsid, SpaceAttributes, remote::RemoteSource, shared_calls::SharedCalls,
+    Credentials, SeekWhat, SourceFsid, SpaceAttributes,
+    remote::{LookupOptions, RemoteSource},
+    shared_calls::SharedCalls,
     volume::caching::Client,
 };
 use parking_lot::Mutex;
@@ -30,6 +32,9 @@ use crate::{
     waits::Waits,
 };
 
+/// The requests for one object that [`Context::share_check`] sends in a round trip.
+const CHECKS_PER_ROUND_TRIP: u32 = 4;
+
 /// What neither the attributes nor the chunks of an object contain: see [`facts`](crate::facts).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Fact {
@@ -47,10 +52,17 @@ pub(crate) enum Miss {
     /// A revalidation after the source has refused another caller's.
     Attributes(Freshness),
     Access,
-    /// A [check](crate::attributes::checks), which all users share.
-    Check,
-    /// A revalidation with [`Freshness::Now`].
-    AtSource,
+    /// A [check](crate::attributes::checks) of an object. Unless it `is_own`, all users share it.
+    Check {
+        recalls: bool,
+        is_own: bool,
+    },
+    /// The lookup of a name at the source itself.
+    NameAtSource(Bytes, LookupOptions),
+    /// The attributes and the user's access mask from the source itself.
+    AtSource {
+        recalls: bool,
+    },
     Fact(Fact),
     /// The lookup of a name, with the freshness that its directory needs.
     Lookup(Bytes, Freshness),
@@ -114,6 +126,16 @@ impl Context {
         serve: impl FnOnce() -> F,
     ) -> T {
         self.misses.share((miss, key, user.clone()), || Box::pin(serve())).await
+    }
+
+    /// As [`Context::share`], for a request that no cached entry replaces. Its callers wait for a fraction of a round trip.
+    pub(crate) async fn share_check<T: Clone + Send + Sync + 'static, F: Future<Output = T>>(
+        &self,
+        (miss, key, user): (Miss, u128, &Credentials),
+        request: impl FnOnce() -> F,
+    ) -> T {
+        let spacing = self.remote.load().round_trip / CHECKS_PER_ROUND_TRIP;
+        self.misses.share_spaced((miss, key, user.clone()), spacing, || Box::pin(request())).await
     }
 
     /// Charges a user's machine for a prefetch. See [`Ledger::issue`].

@@ -3,7 +3,11 @@
 use std::{sync::Arc, time::Instant};
 
 use bytes::Bytes;
-use forebay_vfs::{Credentials, FileKind, SeekWhat, SourceError, acl::Acl};
+use forebay_vfs::{
+    Credentials, FileKind, SeekWhat, SourceError,
+    acl::Acl,
+    volume::{Call, Use},
+};
 
 use crate::{
     CachedFile, CachedSource, WaitCause,
@@ -21,13 +25,14 @@ macro_rules! value {
 }
 
 impl CachedSource {
-    /// Serves a fact of a version that is fresh enough for `operation`.
-    async fn fact(&self, user: &Credentials, file: &Arc<CachedFile>, fact: Fact, operation: Operation) -> Outcome {
+    /// Serves a fact of a version that is fresh enough for the call.
+    async fn fact(&self, user: &Credentials, file: &Arc<CachedFile>, fact: Fact, call: Call) -> Outcome {
+        let operation = self.directories.operation(call.purpose);
         if self.facts.has(user, file, &fact) {
             // The caller has validated a link, whose target never changes.
             if fact != Fact::Link {
-                let revalidation = std::pin::pin!(self.attributes.revalidate(user, file, operation, Instant::now()));
-                self.prefetcher.demand(user, file, self.needs_of(operation), revalidation).await?;
+                let revalidation = std::pin::pin!(self.attributes.revalidate(user, file, operation, call.began));
+                self.prefetcher.demand(user, file, self.needs_of(file, operation), revalidation).await?;
             }
             if let Some(outcome) = self.facts.cached(user, file, &fact) {
                 return outcome;
@@ -48,11 +53,11 @@ impl CachedSource {
         if link.kind() != FileKind::Symlink {
             return Err(SourceError::Errno(libc::EINVAL));
         }
-        value!(self.fact(user, link, Fact::Link, Operation::Read).await, Value::Bytes)
+        value!(self.fact(user, link, Fact::Link, Use::Held.now()).await, Value::Bytes)
     }
 
-    pub(crate) async fn acl(&self, user: &Credentials, file: &Arc<CachedFile>) -> Result<Acl, SourceError> {
-        value!(self.fact(user, file, Fact::Acl, self.directories.stat()).await, Value::Acl)
+    pub(crate) async fn acl(&self, user: &Credentials, file: &Arc<CachedFile>, call: Call) -> Result<Acl, SourceError> {
+        value!(self.fact(user, file, Fact::Acl, call).await, Value::Acl)
     }
 
     /// The value of an extended attribute.
@@ -61,14 +66,20 @@ impl CachedSource {
         user: &Credentials,
         file: &Arc<CachedFile>,
         name: &[u8],
+        call: Call,
     ) -> Result<Bytes, SourceError> {
         let fact = Fact::Xattr(Bytes::copy_from_slice(name));
-        value!(self.fact(user, file, fact, self.directories.stat()).await, Value::Bytes)
+        value!(self.fact(user, file, fact, call).await, Value::Bytes)
     }
 
     /// The names of the extended attributes.
-    pub async fn xattr_list(&self, user: &Credentials, file: &Arc<CachedFile>) -> Result<Vec<Bytes>, SourceError> {
-        value!(self.fact(user, file, Fact::XattrNames, self.directories.stat()).await, Value::Names)
+    pub async fn xattr_list(
+        &self,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+        call: Call,
+    ) -> Result<Vec<Bytes>, SourceError> {
+        value!(self.fact(user, file, Fact::XattrNames, call).await, Value::Names)
     }
 
     /// The offset of the next data or hole. If the source cannot say where the holes of the cached version are, the whole
@@ -80,11 +91,11 @@ impl CachedSource {
         offset: u64,
         what: SeekWhat,
     ) -> Result<Option<u64>, SourceError> {
-        match self.fact(user, file, Fact::Seek(offset, what), Operation::Read).await {
+        match self.fact(user, file, Fact::Seek(offset, what), Use::Data.now()).await {
             Err(SourceError::UNSUPPORTED | SourceError::Stale) => {}
             found => return value!(found, Value::Offset),
         }
-        let size = self.attributes.revalidate(user, file, Operation::Read, Instant::now()).await?.attributes.size;
+        let size = self.attributes.revalidate(user, file, Operation::Data, Instant::now()).await?.attributes.size;
         Ok((offset < size).then_some(if what == SeekWhat::Data { offset } else { size }))
     }
 }

@@ -78,7 +78,8 @@ pub enum Freshness {
     Open,
     /// Within the attribute timeout and [`OPEN_VALIDITY`].
     Recent,
-    /// As [`Freshness::Recent`], after a [check](crate::attributes::checks) with which a client's call begins.
+    /// As [`Freshness::Recent`], and requested from the source since the operation began: by a
+    /// [check](crate::attributes::checks), or else by the call itself.
     Checked,
     /// Requested from the source itself since the operation began.
     Now,
@@ -96,6 +97,13 @@ pub struct Validated {
     pub(crate) need: Freshness,
     /// A time no later than their request to the source.
     pub(crate) requested_at: Instant,
+}
+
+impl Validated {
+    /// Attributes that were requested from the source itself.
+    pub(crate) fn exact(attributes: FileAttributes, requested_at: Instant) -> Self {
+        Self { attributes, is_stable: false, is_stale: false, need: Freshness::Now, requested_at }
+    }
 }
 
 /// What [`FileState::observe`] did with a reply.
@@ -196,6 +204,8 @@ pub struct ColdState {
     has_changed: bool,
     /// See [`FileState::may_hide_change`].
     pub(crate) may_hide_change: bool,
+    /// How often the entry will still be checked in the background. While it is not 0, one task does so.
+    pub(crate) renewals: u8,
     /// The number of [`Retained`] pins.
     retainers: u32,
     inheritance: Option<Box<pending_inheritance::PendingInheritance>>,
@@ -366,11 +376,6 @@ impl FileState {
     /// When this node requested the attributes, from the source or from the file owner.
     pub(crate) fn requested_at(&self) -> Option<Instant> {
         Some(self.asked? + self.grant_age.get())
-    }
-
-    /// Whether the attributes may have left the source before this time.
-    pub(crate) fn predates(&self, horizon: Instant) -> bool {
-        !self.is_retained() && self.asked.is_none_or(|asked| asked <= horizon)
     }
 
     /// Whether a mutation through the cache has ended with unknown attributes since the last validation, as a removal does.

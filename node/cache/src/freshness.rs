@@ -18,12 +18,16 @@ pub(crate) const QUIET_AFTER: Duration = Duration::from_secs(60);
 /// What a call needs an entry for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Operation {
-    /// Data, and anything else that continues a call for which the entry was validated.
+    /// Whatever continues a call for which the entry was validated, or is used under a delegation.
     Read,
-    /// Attributes and permissions, and a directory's names.
+    /// Data of an open file.
+    Data,
+    /// Data that the client has read before in this open.
+    Reread,
+    /// Attributes and permissions, and a directory's names, that accompany another operation.
     Attributes(Client),
-    /// A call that may open a directory or follow a name in it: its GETATTR, or a LOOKUP that may be an open.
-    OpenDirectory(Client),
+    /// The same, as the subject of a call. That includes the open of a directory, and a LOOKUP that may be an open.
+    Ask(Client),
     /// A directory's proof that a name does not exist.
     MissingName(Client),
     /// An NFSv4 OPEN for reading. `is_whole`: all of the file's data is cached.
@@ -40,8 +44,25 @@ pub(crate) enum Operation {
         may_modify: bool,
     },
     SharedLock,
-    /// An NFSv4 OPEN for writing, or an exclusive lock.
-    Write,
+    /// An NFSv4 OPEN for writing.
+    OpenToWrite,
+    /// An exclusive lock, or a call after a source lock.
+    Exact,
+}
+
+impl Operation {
+    /// What remains of any operation after its check, or if the check has found the source unreachable.
+    pub(crate) const AFTER_CHECK: Self = Self::Attributes(Client::Writer);
+
+    /// What remains of it after its check, if the policy has checks. A peer asks for that, because it has made its own.
+    pub(crate) fn unchecked(self, policy: &Policy) -> Self {
+        if policy.has_checks() { Self::AFTER_CHECK } else { self }
+    }
+
+    /// Whether its request makes the source recall the file from other machines.
+    pub(crate) fn recalls(self, policy: &Policy) -> bool {
+        matches!(self, Self::Open { .. } | Self::OpenToWrite) && policy.opens_at_source()
+    }
 }
 
 /// What is known of an entry beyond its own state.
@@ -77,7 +98,7 @@ impl Verdict {
     }
 }
 
-/// Decides for a call that `began` then, and has made its check if it needs one.
+/// Decides for a call that `began` then.
 #[inline]
 pub(crate) fn decide(
     entry: &FileState,
@@ -93,7 +114,8 @@ pub(crate) fn decide(
         return Verdict::Gone;
     }
     let need = match need(entry, operation, policy, standing.is_quiet, began) {
-        Freshness::Checked => Freshness::Recent,
+        Freshness::Checked if standing.is_source_down || entry.is_valid_for_call(began) => Freshness::Recent,
+        Freshness::Checked => return Verdict::Revalidate(Freshness::Checked),
         need => need,
     };
     let satisfies = |need| standing.is_coherent && !standing.is_expired && entry.is_fresh(policy, need, began);
@@ -107,7 +129,7 @@ pub(crate) fn decide(
     } else if may_confirm && matches!(operation, Operation::Open { .. }) && satisfies(Freshness::Recent) {
         Verdict::ServeAndConfirm
     } else if standing.is_source_down
-        && operation != Operation::Write
+        && !matches!(operation, Operation::OpenToWrite | Operation::Exact)
         && is_protected
         && entry.is_servable(policy, began)
     {
@@ -135,27 +157,30 @@ pub(crate) fn need(
             && entry.version.is_stable()
             && !entry.is_expiring(now)
     };
-    // Without timeouts, every revalidation is exact.
-    let is_checked = policy.checks_opens && !policy.acregmax.max(policy.acdirmax).is_zero();
+    let is_checked = policy.has_checks();
     match (operation, entry.attributes.kind) {
-        (Operation::Write, _) => Freshness::Now,
-        (Operation::Read, _) => Freshness::Timeout,
-        (Operation::SharedLock | Operation::OpenDirectory(_) | Operation::Open { .. }, _)
+        (Operation::OpenToWrite | Operation::Exact, _) => Freshness::Now,
+        (Operation::SharedLock | Operation::Ask(_) | Operation::Open { .. } | Operation::Reread, _)
         | (Operation::StatelessOpen { .. }, FileKind::Regular)
             if is_checked =>
         {
             Freshness::Checked
         }
+        (Operation::Data, _) if is_checked => Freshness::Recent,
+        (Operation::Read | Operation::Data | Operation::Reread, _) => Freshness::Timeout,
         (Operation::MissingName(client), _) => match (policy.consistency, policy.lookupcache) {
             (Consistency::Scratch, LookupCache::All) => directory_need(policy, client),
             (Consistency::OneSecond, LookupCache::Positive) | (_, LookupCache::All) if is_quiet => Freshness::Recent,
             _ => Freshness::Now,
         },
         // A client follows its cached link for as long as GETATTR finds the link.
-        (Operation::OpenDirectory(client), _)
-        | (Operation::Attributes(client), FileKind::Directory | FileKind::Symlink) => directory_need(policy, client),
+        (Operation::Attributes(client) | Operation::Ask(client), FileKind::Directory | FileKind::Symlink) => {
+            directory_need(policy, client)
+        }
         (Operation::StatelessListing { may_modify: true }, _) if is_read_mostly => Freshness::Recent,
-        (Operation::Attributes(_) | Operation::StatelessListing { .. }, _) if !policy.has_recent_attributes() => {
+        (Operation::Attributes(_) | Operation::Ask(_) | Operation::StatelessListing { .. }, _)
+            if !policy.has_recent_attributes() =>
+        {
             Freshness::Timeout
         }
         (Operation::Open { is_whole: false }, FileKind::Regular) => Freshness::Open,

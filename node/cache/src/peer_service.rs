@@ -138,9 +138,11 @@ impl CachedSource {
         match file.kind() {
             FileKind::Directory => self.attributes.stat(client_of(options)),
             _ if options.open && !options.access && options.read == READER_MARK => {
-                self.data.stateless_open(file, state, false)
+                self.data.stateless_open(file, state, false).unchecked(&self.policy())
             }
-            _ if options.open => Operation::StatelessOpen { is_whole: false, may_modify: true },
+            _ if options.open => {
+                Operation::StatelessOpen { is_whole: false, may_modify: true }.unchecked(&self.policy())
+            }
             _ => Operation::Read,
         }
     }

@@ -13,7 +13,7 @@ pub enum Consistency {
     Scratch,
     /// Changes at the source are seen within a second, except in the data of open files.
     OneSecond,
-    /// As [`Consistency::OneSecond`], but opens, locks and missing names are exact.
+    /// As [`Consistency::OneSecond`], but opens, locks and the calls that bypass a client's cache are exact.
     #[default]
     CloseToOpen,
     /// Changes at the source are seen immediately, because every call revalidates.
@@ -101,6 +101,17 @@ impl Policy {
     /// Whether attributes can be served to more than the call that fetched them.
     pub(crate) fn caches_attributes(&self) -> bool {
         self.consistency != Consistency::Strict && !self.max_timeout(FileKind::Regular).is_zero()
+    }
+
+    /// Whether some calls begin with a [check](crate::attributes::checks). Without timeouts, every revalidation is exact.
+    #[inline]
+    pub(crate) fn has_checks(&self) -> bool {
+        self.checks_opens && !self.acregmax.max(self.acdirmax).is_zero()
+    }
+
+    /// Whether a client's OPEN has the effects of an open at the source before it is answered.
+    pub(crate) fn opens_at_source(&self) -> bool {
+        self.checks_opens || self.consistency == Consistency::Strict
     }
 
     /// Whether the attributes of files have the one-second rule.

@@ -71,13 +71,13 @@ impl CachedSource {
 
     /// The cached attributes, if they are valid.
     pub fn attributes_now(&self, file: &CachedFile) -> Option<FileAttributes> {
-        self.attributes.attributes_now(file, self.directories.stat())
+        self.attributes.attributes_now(file, self.directories.stat(), Instant::now())
     }
 
     /// The attributes, if they were requested since `began`, as after a WRITE. They are correct for a call that began
     /// then, even if they are no longer valid for new calls.
     pub fn attributes_since(&self, file: &CachedFile, began: Instant) -> Option<FileAttributes> {
-        self.attributes.attributes_since(file, began)
+        self.attributes.attributes_now(file, Operation::Exact, began)
     }
 
     pub async fn attributes(
@@ -85,14 +85,22 @@ impl CachedSource {
         user: &Credentials,
         file: &Arc<CachedFile>,
     ) -> Result<FileAttributes, SourceError> {
-        self.attributes.attributes(user, file, self.client).await
+        self.attributes.attributes(user, file, self.directories.stat(), Instant::now()).await
     }
 
     /// What an operation on an object's attributes needs, as far as the prefetcher can provide it.
     #[inline]
-    pub(crate) fn needs_of(&self, operation: Operation) -> Needs {
-        let is_recent = operation != Operation::Read && self.policy().has_recent_attributes();
-        if is_recent { Needs::ATTRIBUTES | Needs::FRESH } else { Needs::ATTRIBUTES }
+    pub(crate) fn needs_of(&self, file: &CachedFile, operation: Operation) -> Needs {
+        match operation {
+            Operation::Ask(_) | Operation::StatelessOpen { .. } if self.attributes.needs_check(file, operation) => {
+                Needs::CHECK
+            }
+            Operation::StatelessOpen { .. } => Needs::ATTRIBUTES | Needs::FRESH,
+            Operation::Attributes(_) | Operation::Ask(_) if self.policy().has_recent_attributes() => {
+                Needs::ATTRIBUTES | Needs::FRESH
+            }
+            _ => Needs::ATTRIBUTES,
+        }
     }
 
     /// Fetches the space attributes of the object's file system. In an outage they are the last that the source gave.
@@ -116,7 +124,7 @@ impl CachedSource {
 
     /// As [`CachedSource::attributes_since`], for a user's access mask.
     pub fn access_since(&self, user: &Credentials, file: &CachedFile, began: Instant) -> Option<AccessMask> {
-        self.attributes.access_since(user, file, began)
+        Some(self.attributes.access_and_attributes_now(user, file, Operation::Exact, began)?.may)
     }
 
     /// A user's access mask as the source reports it, from the cache if possible.
@@ -130,7 +138,7 @@ impl CachedSource {
 
     /// Returns data and the EOF flag if the range lies within one chunk in RAM and needs no revalidation.
     pub fn read_now(self: &Arc<Self>, file: &CachedFile, offset: u64, count: usize) -> Option<(Bytes, bool)> {
-        self.data.read_now(file, offset, count)
+        self.data.read_now(file, (offset, count), Operation::Read, Instant::now())
     }
 
     /// Returns data and the EOF flag. A read is short only at the end of the file.
@@ -141,7 +149,7 @@ impl CachedSource {
         offset: u64,
         count: usize,
     ) -> Result<(Bytes, bool), SourceError> {
-        self.data.read(user, file, offset, count).await
+        self.data.read(user, file, (offset, count), Operation::Read, Instant::now()).await
     }
 
     /// Called when a client opens a file for reading. Updates the atime at the source in the background, if that is due
@@ -161,7 +169,8 @@ impl CachedSource {
         want_files: bool,
         sink: EntrySink<'_>,
     ) -> Result<bool, SourceError> {
-        let request = ListRequest { cookie, limits: limits.into(), reader: want_files.then_some(Reader::Client) };
+        let request =
+            ListRequest { cookie, limits: limits.into(), reader: want_files.then_some(Reader::Client), opened: None };
         self.directories.read_directory(user, dir, request, sink).await
     }
 
@@ -195,8 +204,7 @@ impl CachedSource {
         dir: &Arc<CachedFile>,
         name: &[u8],
     ) -> Result<(Arc<CachedFile>, u64), SourceError> {
-        let (began, needs_check) =
-            (Instant::now(), self.attributes.needs_check(dir, self.directories.open_directory()));
+        let (began, needs_check) = (Instant::now(), self.attributes.needs_check(dir, self.directories.ask()));
         if needs_check && let Some((file, change)) = self.check_name(user, (dir, name), true, began).await? {
             match self.data.complete_open(user, &file, began).await {
                 // It has just been removed or replaced.
@@ -269,7 +277,7 @@ impl CachedSource {
         dir: &CachedFile,
         name: &[u8],
     ) -> Option<(Arc<CachedFile>, u64)> {
-        if self.attributes.needs_check(dir, self.directories.open_directory()) {
+        if self.attributes.needs_check(dir, self.directories.ask()) {
             return None;
         }
         self.directories.open_now(user, dir, name, Instant::now())

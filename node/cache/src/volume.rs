@@ -17,8 +17,8 @@ use forebay_vfs::{
     referral::Referral,
     remote::{DirectoryChange, LookupOptions, LookupTarget, OpenPin, SourceCalls as _},
     volume::{
-        AccessAndAttributes, Basis, Created, EntrySink, FileAt, ListLimits, MaxAge, NameIn, NeedsPin, Object,
-        PinnedFile, Renamed, Resolved, Volume, WriteDone,
+        AccessAndAttributes, Basis, Call, Created, EntrySink, FileAt, Found, ListLimits, Lister, NameIn, NeedsPin,
+        Object, PinnedFile, Renamed, Resolved, Use, Volume, WriteDone,
         caching::{CachingVolume, Stateless, StatelessCall},
         downcast, downcast_arc,
     },
@@ -28,7 +28,7 @@ use super::{CachedFile, CachedSource, SILLY_RENAME_PREFIX};
 use crate::{
     CHUNK, NO_ENTRY,
     directory::{ListRequest, Reader},
-    file::{Needs, Retained},
+    file::{Needs, Validated},
     freshness::Operation,
     journal::Subject,
     unlinking::Named,
@@ -98,48 +98,100 @@ impl UnlinkPlan {
 }
 
 impl CachedVolume {
-    /// What a GETATTR needs, as far as the prefetcher can provide it.
+    /// What the rest of a call needs of an object's attributes, as far as the prefetcher can provide it.
     #[inline]
-    fn stat_needs(&self) -> Needs {
-        self.0.needs_of(Operation::Attributes(self.0.client))
+    fn stat_needs(&self, file: &CachedFile) -> Needs {
+        self.0.needs_of(file, self.0.directories.stat())
     }
 
+    /// Whether a call needs the right to write, and what it needs the mask for. An open has just revalidated the file.
     #[inline]
-    fn access_needs(&self) -> Needs {
-        self.stat_needs() | Needs::ACCESS
+    fn access_operation(&self, call: Call) -> (bool, Operation) {
+        let purpose = if call.purpose.is_open() { Use::Attributes } else { call.purpose };
+        (call.purpose == Use::OpenToWrite, self.0.directories.operation(purpose))
     }
 
     fn open_needs(&self) -> Needs {
         if self.0.policy().checks_opens { Needs::ACCESS | Needs::DATA | Needs::CHECK } else { Needs::OPEN }
     }
 
-    /// Checks an object if the operation needs that, and returns the attributes. `None` if the cache decides alone.
-    async fn check(
+    /// Revalidates the attributes of an object for an operation that `began` then.
+    async fn validate(
         &self,
         user: &Credentials,
         file: &Arc<CachedFile>,
         operation: Operation,
         began: Instant,
-    ) -> Result<Option<FileAttributes>> {
-        if !self.0.attributes.needs_check(file, operation) {
-            return Ok(None);
+    ) -> Result<Validated> {
+        let needs = self.0.needs_of(file, operation);
+        let revalidation = pin!(async {
+            if needs == Needs::CHECK && file.kind() == FileKind::Directory && !file.state().is_valid_for_call(began) {
+                Box::pin(self.0.directories.check_with_page(user, file)).await;
+            }
+            self.0.attributes.revalidate_attributes(user, file, operation, began).await
+        });
+        let validated = self.0.prefetcher.demand(user, file, needs, revalidation).await?;
+        if needs == Needs::CHECK {
+            // The rest of the call uses the attributes, which no prefetch could have provided.
+            file.marks.add_use(self.stat_needs(file));
         }
-        let checked = self.demand(user, file, Needs::CHECK, pin!(self.0.attributes.check(user, file, began))).await?;
-        // The rest of the call uses the attributes, which no prefetch could have provided.
-        file.marks.add_use(self.stat_needs());
-        Ok(checked)
+        Ok(validated)
     }
 
-    /// Serves an operation from the cache if `serve` can, and reports the hit to the prefetcher.
+    /// Resolves a name for an open for reading, and also returns the directory's change attribute.
+    async fn find_to_open(
+        &self,
+        user: &Credentials,
+        dir: &Arc<CachedFile>,
+        name: &[u8],
+    ) -> Result<(Arc<CachedFile>, u64)> {
+        let lookup = pin!(self.0.lookup_to_open(user, dir, name));
+        let lookup = self.0.prefetcher.demand_name(user, (dir, name), self.open_needs(), lookup, |(file, _)| file);
+        let (file, change) =
+            self.or_stored(self.on(user, dir, lookup).await, || self.0.names.lookup(user, dir, name)).await?;
+        file.marks.add_use(self.stat_needs(&file));
+        Ok((file, change))
+    }
+
+    /// Resolves a name for a call that is no open. With a check, it is as the source has it after the call began.
+    async fn find(
+        &self,
+        user: &Credentials,
+        dir: &Arc<CachedFile>,
+        name: &[u8],
+        call: Call,
+    ) -> Result<Arc<CachedFile>> {
+        let needs_check = call.purpose == Use::Ask && self.0.directories.lookup_needs_check(user, dir, name);
+        let lookup = pin!(async {
+            if needs_check
+                && let Some((file, _)) = self.0.check_name(user, (dir, name), false, call.began).await?
+                && file.state().has_names()
+            {
+                return Ok(file);
+            }
+            self.0.lookup(user, dir, name).await
+        });
+        let needs = if needs_check { Needs::CHECK } else { Needs::NONE };
+        let lookup = self.0.prefetcher.demand_name(user, (dir, name), needs, lookup, |file| file);
+        let stored = || async { Some(self.0.names.lookup(user, dir, name).await?.map(|(file, _)| file)) };
+        let file = self.or_stored(self.on(user, dir, lookup).await, stored).await?;
+        if needs_check {
+            file.marks.add_use(self.stat_needs(&file));
+        }
+        Ok(file)
+    }
+
+    /// Serves an operation from the cache if `serve` can, and reports the hit to the prefetcher with what it `needs`.
     #[inline]
     fn hit<T>(
         &self,
         user: Option<&Credentials>,
         object: &dyn Object,
-        needs: Needs,
+        needs: impl FnOnce(&CachedFile) -> Needs,
         serve: impl FnOnce(&CachedFile) -> Option<T>,
     ) -> Option<Result<T>> {
-        downcast(object).map(|file| serve(file).inspect(|_| self.0.prefetcher.on_hit(user, file, needs))).transpose()
+        let report = |file| self.0.prefetcher.on_hit(user, file, needs(file));
+        downcast(object).map(|file| serve(file).inspect(|_| report(file))).transpose()
     }
 
     /// Runs an operation on an object. If the object has vanished, the names that lead to it are repaired first.
@@ -223,25 +275,6 @@ impl CachedVolume {
             Box::pin(self.0.on_vanished(user, file)).await;
         }
         Ok(validated)
-    }
-
-    async fn list(
-        &self,
-        user: &Credentials,
-        dir: &Arc<dyn Object>,
-        request: ListRequest<'_>,
-        sink: EntrySink<'_>,
-    ) -> Result<bool> {
-        let dir = downcast_arc(dir)?;
-        let needs = if request.cookie == 0 { Needs::METADATA | Needs::LISTING } else { Needs::METADATA };
-        self.recall(&dir).await;
-        let listed = {
-            let listing = pin!(self.0.directories.read_directory(user, &dir, request, sink));
-            self.0.prefetcher.demand(user, &dir, needs, listing).await
-        };
-        let listed = self.or_stored(listed, || self.0.names.list(user, &dir, request, sink)).await;
-        self.repair_if_vanished(user, &dir, listed.as_ref().err()).await;
-        listed
     }
 
     /// Runs a mutation that removes or replaces `entry`, and again if only hidden files had kept a directory from being
@@ -331,22 +364,34 @@ impl Volume for CachedVolume {
         Ok(resolved?)
     }
 
-    fn attributes_now(&self, object: &dyn Object) -> Option<Result<FileAttributes>> {
-        self.hit(None, object, self.stat_needs(), |file| self.0.attributes_now(file))
+    fn attributes_now(&self, object: &dyn Object, call: Call) -> Option<Result<FileAttributes>> {
+        let operation = self.0.directories.operation(call.purpose);
+        let serve = |file: &CachedFile| self.0.attributes.attributes_now(file, operation, call.began);
+        match call.purpose {
+            Use::Attributes | Use::Ask => self.hit(None, object, |file| self.stat_needs(file), serve),
+            _ => downcast(object).map(serve).transpose(),
+        }
     }
 
-    async fn attributes(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<FileAttributes> {
-        let file = downcast_arc(object)?;
-        self.demand(user, &file, self.stat_needs(), pin!(self.0.attributes(user, &file))).await
-    }
-
-    fn cached_attributes(&self, object: &dyn Object, max_age: MaxAge) -> Option<Result<FileAttributes>> {
-        let attributes = |file: &CachedFile| match max_age {
-            MaxAge::Since(began) => self.0.attributes_since(file, began),
-            MaxAge::AttributeTimeout => self.0.attributes.attributes_now(file, Operation::Read),
-            MaxAge::Unlimited => file.state().last_attributes().cloned(),
+    async fn attributes(&self, user: &Credentials, object: &Arc<dyn Object>, call: Call) -> Result<FileAttributes> {
+        let (file, operation) = (downcast_arc(object)?, self.0.directories.operation(call.purpose));
+        let exact = || Box::pin(self.0.attributes.revalidate(user, &file, operation, call.began));
+        let attributes = match call.purpose {
+            Use::Open => {
+                let refresh = pin!(self.0.refresh_to_open(user, &file));
+                self.on_open(user, &file, self.0.prefetcher.demand(user, &file, self.open_needs(), refresh)).await?;
+                file.marks.add_use(self.stat_needs(&file));
+                file.state().attributes.clone()
+            }
+            Use::OpenToWrite => self.on_open(user, &file, exact()).await?.attributes,
+            Use::Exact => self.on(user, &file, exact()).await?.attributes,
+            _ => self.on(user, &file, pin!(self.validate(user, &file, operation, call.began))).await?.attributes,
         };
-        downcast(object).map(attributes).transpose()
+        Ok(self.0.attributes.client_attributes(&file.state(), attributes))
+    }
+
+    fn last_attributes(&self, object: &dyn Object) -> Option<FileAttributes> {
+        downcast::<CachedFile>(object).ok()?.state().last_attributes().cloned()
     }
 
     async fn probe(&self, user: &Credentials, objects: &[ObjectId]) -> Result<Vec<Result<()>>> {
@@ -357,45 +402,32 @@ impl Volume for CachedVolume {
         Ok(replies.into_iter().map(|reply| reply.and_then(|reply| reply.object).map(drop)).collect())
     }
 
-    async fn attributes_at_source(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<FileAttributes> {
-        let file = downcast(&**object)?;
-        self.on(user, file, self.0.attributes.attributes_at_source(user, file)).await
-    }
-
     async fn space(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<SpaceAttributes> {
         let file = downcast(&**object)?;
         self.or_stored(self.on(user, file, self.0.space(user, file)).await, || self.0.names.space(file)).await
     }
 
-    fn access_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<AccessMask>> {
-        self.hit(Some(user), object, self.access_needs(), |file| self.0.access_now(user, file))
-    }
-
-    fn look_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<AccessAndAttributes>> {
-        self.hit(Some(user), object, self.access_needs(), |file| {
-            self.0.attributes.access_and_attributes_now(user, file, self.0.client)
+    fn access_now(&self, user: &Credentials, object: &dyn Object, call: Call) -> Option<Result<AccessAndAttributes>> {
+        let (writes, operation) = self.access_operation(call);
+        let needs = |file: &CachedFile| self.0.needs_of(file, operation) | Needs::ACCESS;
+        self.hit(Some(user), object, needs, |file| {
+            self.0
+                .attributes
+                .access_and_attributes_now(user, file, operation, call.began)
+                .filter(|it| it.may.write || !writes)
         })
     }
 
-    fn access_since(&self, user: &Credentials, object: &dyn Object, began: Instant) -> Option<Result<AccessMask>> {
-        downcast(object).map(|file| self.0.access_since(user, file, began)).transpose()
-    }
-
-    async fn access(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<AccessMask> {
-        let file = downcast_arc(object)?;
-        let access = self.demand(user, &file, self.access_needs(), pin!(self.0.access(user, &file))).await;
-        self.or_stored(access, || self.0.names.access(user, &file)).await
-    }
-
-    async fn access_to_write(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<AccessMask> {
-        let file = downcast_arc(object)?;
-        match self.access(user, object).await? {
-            mask if mask.write => Ok(mask),
-            _ => {
-                let info = self.on(user, &file, self.0.attributes.access_at_source(user, &file)).await?;
-                info.access.ok_or(SourceError::UNSUPPORTED)
-            }
+    async fn access(&self, user: &Credentials, object: &Arc<dyn Object>, call: Call) -> Result<AccessMask> {
+        let (file, (writes, operation)) = (downcast_arc(object)?, self.access_operation(call));
+        let access = pin!(self.0.attributes.access(user, &file, operation, call.began));
+        let access = self.demand(user, &file, self.0.needs_of(&file, operation) | Needs::ACCESS, access).await;
+        let mask = self.or_stored(access, || self.0.names.access(user, &file)).await?;
+        if mask.write || !writes {
+            return Ok(mask);
         }
+        let info = self.on(user, &file, Box::pin(self.0.attributes.access_at_source(user, &file, false))).await?;
+        info.access.ok_or(SourceError::UNSUPPORTED)
     }
 
     fn allows_delegation(&self, object: &dyn Object) -> bool {
@@ -415,78 +447,36 @@ impl Volume for CachedVolume {
         }
     }
 
-    fn lookup_now(&self, user: &Credentials, dir: &dyn Object, name: &[u8]) -> Option<Result<Arc<dyn Object>>> {
-        match downcast(dir) {
-            Ok(dir) => {
+    fn lookup_now(&self, user: &Credentials, dir: &dyn Object, name: &[u8], call: Call) -> Option<Result<Found>> {
+        let dir = downcast(dir).ok()?;
+        match call.purpose {
+            Use::OpenToWrite => None,
+            Use::Open => {
+                let (object, change) = self.0.lookup_to_open_now(user, dir, name)?;
+                self.0.prefetcher.on_open(user, (dir, name), &object);
+                Some(Ok(Found { object, change }))
+            }
+            // The client may open the object by its filehandle, without naming it again.
+            Use::Ask if self.0.directories.lookup_needs_check(user, dir, name) => None,
+            _ => {
                 let found = self.0.lookup_now(user, dir, name)?;
                 self.0.prefetcher.on_lookup(user, (dir, name), found.as_deref());
-                Some(found.map(|file| file as _))
+                Some(found.map(|file| Found::object(file)))
             }
-            Err(error) => Some(Err(error)),
         }
     }
 
-    async fn lookup(&self, user: &Credentials, dir: &Arc<dyn Object>, name: &[u8]) -> Result<Arc<dyn Object>> {
+    async fn lookup(&self, user: &Credentials, dir: &Arc<dyn Object>, name: &[u8], call: Call) -> Result<Found> {
         let dir = downcast_arc(dir)?;
-        let lookup = pin!(self.0.lookup(user, &dir, name));
-        let lookup = self.0.prefetcher.demand_name(user, (&dir, name), Needs::NONE, lookup, |file| file);
-        Ok(self.or_stored_name(self.on(user, &dir, lookup).await, user, (&dir, name)).await?)
-    }
-
-    fn lookup_to_open_now(
-        &self,
-        user: &Credentials,
-        dir: &dyn Object,
-        name: &[u8],
-    ) -> Option<Result<(Arc<dyn Object>, u64)>> {
-        let dir = downcast(dir).ok()?;
-        let (file, change) = self.0.lookup_to_open_now(user, dir, name)?;
-        self.0.prefetcher.on_open(user, (dir, name), &file);
-        Some(Ok((file, change)))
-    }
-
-    async fn lookup_to_open(
-        &self,
-        user: &Credentials,
-        dir: &Arc<dyn Object>,
-        name: &[u8],
-    ) -> Result<(Arc<dyn Object>, u64)> {
-        let dir = downcast_arc(dir)?;
-        let lookup = pin!(self.0.lookup_to_open(user, &dir, name));
-        let lookup = self.0.prefetcher.demand_name(user, (&dir, name), self.open_needs(), lookup, |(file, _)| file);
-        let (file, change) =
-            self.or_stored(self.on(user, &dir, lookup).await, || self.0.names.lookup(user, &dir, name)).await?;
-        file.marks.add_use(self.stat_needs());
-        Ok((file, change))
-    }
-
-    async fn refresh_to_open(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<()> {
-        let file = downcast_arc(object)?;
-        self.on_open(
-            user,
-            &file,
-            self.0.prefetcher.demand(user, &file, self.open_needs(), pin!(self.0.refresh_to_open(user, &file))),
-        )
-        .await?;
-        file.marks.add_use(self.stat_needs());
-        Ok(())
-    }
-
-    async fn lookup_to_write(
-        &self,
-        user: &Credentials,
-        dir: &Arc<dyn Object>,
-        name: &[u8],
-    ) -> Result<(Arc<dyn Object>, u64)> {
-        let dir = downcast_arc(dir)?;
-        let (file, change) = self.on(user, &dir, pin!(self.0.directories.open_to_write(user, &dir, name))).await?;
-        Ok((file, change))
-    }
-
-    async fn refresh_to_write(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<()> {
-        let file = downcast_arc(object)?;
-        let revalidation = pin!(self.0.attributes.revalidate(user, &file, Operation::Write, Instant::now()));
-        self.on_open(user, &file, revalidation).await.map(drop)
+        // Each is boxed, so that a waiting call takes only the memory of its own.
+        let (object, change) = match call.purpose {
+            Use::OpenToWrite => {
+                self.on(user, &dir, Box::pin(self.0.directories.open_to_write(user, &dir, name))).await?
+            }
+            Use::Open => Box::pin(self.find_to_open(user, &dir, name)).await?,
+            _ => (Box::pin(self.find(user, &dir, name, call)).await?, 0),
+        };
+        Ok(Found { object, change })
     }
 
     async fn parent(&self, user: &Credentials, dir: &Arc<dyn Object>) -> Result<Option<Arc<dyn Object>>> {
@@ -495,8 +485,14 @@ impl Volume for CachedVolume {
         Ok(self.or_stored(parent, || self.0.names.parent(dir)).await?.map(|dir| dir as _))
     }
 
-    fn read_now(&self, file: &dyn Object, offset: u64, count: usize) -> Option<Result<(Bytes, bool)>> {
-        self.hit(None, file, read_needs(offset), |file| self.0.read_now(file, offset, count))
+    fn read_now(&self, file: &dyn Object, offset: u64, count: usize, call: Call) -> Option<Result<(Bytes, bool)>> {
+        let operation = self.0.directories.operation(call.purpose);
+        self.hit(
+            None,
+            file,
+            |_| read_needs(offset),
+            |file| self.0.data.read_now(file, (offset, count), operation, call.began),
+        )
     }
 
     async fn read(
@@ -505,9 +501,11 @@ impl Volume for CachedVolume {
         file: &Arc<dyn Object>,
         offset: u64,
         count: usize,
+        call: Call,
     ) -> Result<(Bytes, bool)> {
-        let file = downcast_arc(file)?;
-        self.demand(user, &file, read_needs(offset), pin!(self.0.read(user, &file, offset, count))).await
+        let (file, operation) = (downcast_arc(file)?, self.0.directories.operation(call.purpose));
+        let read = pin!(self.0.data.read(user, &file, (offset, count), operation, call.began));
+        self.demand(user, &file, read_needs(offset), read).await
     }
 
     async fn write(
@@ -632,17 +630,17 @@ impl Volume for CachedVolume {
         Ok(Renamed { from, to, replaced: plan.into_pinned(silly) })
     }
 
-    async fn keep_open(&self, user: &Credentials, file: &Arc<dyn Object>) -> Option<Box<dyn OpenPin>> {
-        let file: Arc<CachedFile> = downcast_arc(file).ok()?;
+    async fn keep_open(&self, user: &Credentials, file: &Arc<dyn Object>) -> Result<Option<Box<dyn OpenPin>>> {
+        let file: Arc<CachedFile> = downcast_arc(file)?;
         match self.0.keep_open(user, &file).await {
             Err(SourceError::Stale) => {
-                let pin = Retained::new(file.clone());
+                let pin = self.0.data.retain(file.clone());
                 // The caller pins many files, and need not wait for the repair.
                 let (source, user) = (self.0.clone(), user.clone());
                 tokio::spawn(async move { source.on_vanished(&user, &file).await });
-                Some(Box::new(pin))
+                Ok(Some(Box::new(pin)))
             }
-            pin => pin.ok().flatten(),
+            pin => pin,
         }
     }
 
@@ -671,10 +669,25 @@ impl Volume for CachedVolume {
         dir: &Arc<dyn Object>,
         cookie: u64,
         limits: ListLimits,
-        want_objects: bool,
+        lister: Option<Lister>,
         sink: EntrySink<'_>,
     ) -> Result<bool> {
-        self.list(user, dir, ListRequest { cookie, limits, reader: want_objects.then_some(Reader::Client) }, sink).await
+        let reader = lister.map(|lister| match lister.stateless {
+            None => Reader::Client,
+            Some(Stateless::Nfs3) => self.0.directories.nfs3_reader(user),
+            Some(Stateless::Cache) => Reader::Cache,
+        });
+        let (dir, request) =
+            (downcast_arc(dir)?, ListRequest { cookie, limits, reader, opened: lister.and_then(|it| it.opened) });
+        let needs = if cookie == 0 { Needs::METADATA | Needs::LISTING } else { Needs::METADATA };
+        self.recall(&dir).await;
+        let listed = {
+            let listing = pin!(self.0.directories.read_directory(user, &dir, request, sink));
+            self.0.prefetcher.demand(user, &dir, needs, listing).await
+        };
+        let listed = self.or_stored(listed, || self.0.names.list(user, &dir, request, sink)).await;
+        self.repair_if_vanished(user, &dir, listed.as_ref().err()).await;
+        listed
     }
 
     async fn seek(&self, user: &Credentials, from: FileAt<'_>, what: SeekWhat) -> Result<Option<u64>> {
@@ -708,14 +721,13 @@ impl Volume for CachedVolume {
         self.or_stored(self.0.remote().determine_acl_model().await, || self.0.names.acl_model()).await
     }
 
-    async fn acl(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<Acl> {
+    async fn acl(&self, user: &Credentials, object: &Arc<dyn Object>, call: Call) -> Result<Acl> {
         let file = downcast_arc(object)?;
-        self.or_stored(self.on(user, &file, self.0.acl(user, &file)).await, || self.0.names.acl(user, &file)).await
-    }
-
-    async fn acl_at_source(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<Acl> {
-        let file = downcast_arc(object)?;
-        self.on(user, &file, self.0.acl_at_source(user, &file)).await
+        if call.purpose == Use::Exact {
+            return self.on(user, &file, self.0.acl_at_source(user, &file)).await;
+        }
+        self.or_stored(self.on(user, &file, self.0.acl(user, &file, call)).await, || self.0.names.acl(user, &file))
+            .await
     }
 
     async fn set_acl(&self, user: &Credentials, object: &Arc<dyn Object>, acl: &Acl) -> Result<()> {
@@ -759,14 +771,14 @@ impl Volume for CachedVolume {
         self.0.remote().shared_key(object)
     }
 
-    async fn xattr_get(&self, user: &Credentials, object: &Arc<dyn Object>, name: &[u8]) -> Result<Bytes> {
+    async fn xattr_get(&self, user: &Credentials, object: &Arc<dyn Object>, name: &[u8], call: Call) -> Result<Bytes> {
         let file = downcast_arc(object)?;
-        self.on(user, &file, self.0.xattr_get(user, &file, name)).await
+        self.on(user, &file, self.0.xattr_get(user, &file, name, call)).await
     }
 
-    async fn xattr_list(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<Vec<Bytes>> {
+    async fn xattr_list(&self, user: &Credentials, object: &Arc<dyn Object>, call: Call) -> Result<Vec<Bytes>> {
         let file = downcast_arc(object)?;
-        self.on(user, &file, self.0.xattr_list(user, &file)).await
+        self.on(user, &file, self.0.xattr_list(user, &file, call)).await
     }
 
     async fn xattr_set(

@@ -44,7 +44,7 @@ use crate::{
     memory::Memory,
     metrics::NfsMetrics,
     state::{
-        Now, StateKey,
+        Now,
         clients::Clients,
         drc::DuplicateRequestCache,
         duplicate_names::DuplicateNames,
@@ -59,6 +59,7 @@ use crate::{
         released::ReleasedClients,
         sessions::{ChannelLimits, Sessions},
         stale_opens::StaleOpens,
+        visits::Visits,
         waiting::Waiter,
     },
     traffic::{Limits, Traffic},
@@ -158,13 +159,14 @@ pub struct Server {
     /// The queues of newly opened small files. Each export has its own, so that a hung source delays no other's pins.
     pub(crate) opened: ReadMostly<ahash::HashMap<ExportId, tokio::sync::mpsc::Sender<Opened>>>,
     /// The files that are being opened at their sources.
-    pub(crate) pinning: Arc<SharedCalls<StateKey>>,
+    pub(crate) pinning: Arc<SharedCalls<crate::ops::open_pin::Pinning>>,
     pub(crate) holds: Holds,
     pub(crate) openings: Openings,
     /// Whether any OPEN has needed a confirmation. Otherwise reads need not look for one.
     pub(crate) confirms_opens: AtomicBool,
     pub(crate) stale_opens: StaleOpens,
     pub(crate) provisional_ctimes: ProvisionalCtimes,
+    pub(crate) visits: Visits,
     pub(crate) memory: Memory,
     /// The queue of new lock waiters.
     pub(crate) lock_waiters: tokio::sync::mpsc::Sender<Waiter>,
@@ -256,6 +258,7 @@ impl Server {
             confirms_opens: AtomicBool::new(false),
             stale_opens: StaleOpens::default(),
             provisional_ctimes: ProvisionalCtimes::default(),
+            visits: Visits::default(),
             memory: Memory::new(options.memory_bytes),
             lock_waiters: lock_notify::start(server.clone()),
             nlm: Default::default(),

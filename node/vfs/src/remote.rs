@@ -82,6 +82,10 @@ pub struct LookupOptions {
     pub read: u32,
     /// The lookup is for an OPEN, so a cache in between must apply close-to-open revalidation.
     pub open: bool,
+    /// The source first recalls what it would for an open for reading: a write delegation, or a kernel oplock. Only
+    /// requests that go straight to an NFSv4 source have this effect.
+    #[serde(skip)]
+    pub recalls: bool,
 }
 
 /// The result of looking up a [`LookupTarget`].

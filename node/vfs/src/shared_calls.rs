@@ -2,6 +2,7 @@
 //!
 //! A caller takes only the result of a call that began after its own arrival. Callers that arrive during a call wait for
 //! its end and share the next one. If the operation begins by checking a cache, that next call usually sends no request.
+//! A call that takes long lets the next one begin beside it, up to a few for each key.
 
 use std::{
     any::Any,
@@ -19,6 +20,8 @@ use tokio::{
 
 /// A call holds up the next one for at most this long, because the source may have lost or postponed it.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The calls of one key that may run at once. Each takes a slot at the source, also if the object hangs there.
+const RUNNING_MAX: usize = 4;
 
 type Outcome = Option<Arc<dyn Any + Send + Sync>>;
 
@@ -26,9 +29,16 @@ type Outcome = Option<Arc<dyn Any + Send + Sync>>;
 pub struct SharedCalls<K>(Mutex<Table<K>>);
 
 struct Table<K> {
-    running: HashMap<K, Running>,
+    running: HashMap<K, OfKey>,
     /// The number of calls that have begun. Unlike a clock, it orders any two events.
     begun: u64,
+}
+
+#[derive(Default)]
+struct OfKey {
+    /// The oldest first.
+    calls: Vec<Running>,
+    ended: watch::Sender<()>,
 }
 
 struct Running {
@@ -41,8 +51,8 @@ enum Turn<'a, K: Eq + Hash> {
     Lead(Leader<'a, K>),
     /// The call began after the caller arrived.
     Join(watch::Receiver<Outcome>),
-    /// The call is too old for the caller, who waits for its end, or until the given time.
-    Wait(watch::Receiver<Outcome>, Instant),
+    /// The calls are too old for the caller, who waits until one ends, or until the given time.
+    Wait(watch::Receiver<()>, Option<Instant>),
 }
 
 /// The caller that runs a call. If it is cancelled, one of its followers runs another.
@@ -74,16 +84,26 @@ impl<K> SharedCalls<K> {
 impl<K: Clone + Eq + Hash> SharedCalls<K> {
     /// Runs `operation`, or returns the result of another caller's with the same key that began after this call did.
     /// The operation must therefore validate cached state as of the time at which it runs, not as of its caller's arrival.
-    pub async fn share<V, F>(&self, key: K, operation: impl FnOnce() -> F) -> V
+    pub fn share<V, F>(&self, key: K, operation: impl FnOnce() -> F) -> impl Future<Output = V>
+    where
+        V: Clone + Send + Sync + 'static,
+        F: Future<Output = V>,
+    {
+        self.share_spaced(key, WAIT_TIMEOUT, operation)
+    }
+
+    /// As [`SharedCalls::share`], but a call holds up the next one only for `spacing`.
+    pub async fn share_spaced<V, F>(&self, key: K, spacing: Duration, operation: impl FnOnce() -> F) -> V
     where
         V: Clone + Send + Sync + 'static,
         F: Future<Output = V>,
     {
         let mut arrived = None;
         let leader = loop {
-            match self.take_turn(&key, &mut arrived) {
+            match self.take_turn(&key, spacing, &mut arrived) {
                 Turn::Lead(leader) => break leader,
-                Turn::Wait(mut outcome, until) => drop(timeout_at(until, outcome.changed()).await),
+                Turn::Wait(mut ended, Some(until)) => drop(timeout_at(until, ended.changed()).await),
+                Turn::Wait(mut ended, None) => drop(ended.changed().await),
                 Turn::Join(mut outcome) => {
                     let _ = outcome.changed().await;
                     let shared = outcome.borrow().clone();
@@ -103,28 +123,38 @@ impl<K: Clone + Eq + Hash> SharedCalls<K> {
         value
     }
 
-    fn take_turn<'a>(&'a self, key: &'a K, arrived: &mut Option<u64>) -> Turn<'a, K> {
+    fn take_turn<'a>(&'a self, key: &'a K, spacing: Duration, arrived: &mut Option<u64>) -> Turn<'a, K> {
         let (mut table, now) = (self.table(), Instant::now());
         let arrived = *arrived.get_or_insert(table.begun);
-        match table.running.get(key) {
-            Some(call) if call.number > arrived => Turn::Join(call.outcome.subscribe()),
-            Some(call) if now < call.began + WAIT_TIMEOUT => {
-                Turn::Wait(call.outcome.subscribe(), call.began + WAIT_TIMEOUT)
+        if let Some(OfKey { calls, ended }) = table.running.get(key) {
+            if let Some(call) = calls.iter().find(|call| call.number > arrived) {
+                return Turn::Join(call.outcome.subscribe());
             }
-            _ => {
-                table.begun += 1;
-                let (number, outcome) = (table.begun, watch::Sender::new(None));
-                table.running.insert(key.clone(), Running { number, began: now, outcome: outcome.clone() });
-                Turn::Lead(Leader { calls: self, key, number, outcome })
+            if calls.len() >= RUNNING_MAX {
+                return Turn::Wait(ended.subscribe(), None);
+            }
+            if let Some(due) = calls.last().map(|call| call.began + spacing).filter(|due| now < *due) {
+                return Turn::Wait(ended.subscribe(), Some(due));
             }
         }
+        table.begun += 1;
+        let (number, outcome) = (table.begun, watch::Sender::new(None));
+        table.running.entry(key.clone()).or_default().calls.push(Running {
+            number,
+            began: now,
+            outcome: outcome.clone(),
+        });
+        Turn::Lead(Leader { calls: self, key, number, outcome })
     }
 }
 
 impl<K: Eq + Hash> Drop for Leader<'_, K> {
     fn drop(&mut self) {
         let mut table = self.calls.table();
-        if table.running.get(self.key).is_some_and(|call| call.number == self.number) {
+        let Some(OfKey { calls, ended }) = table.running.get_mut(self.key) else { return };
+        calls.retain(|call| call.number != self.number);
+        ended.send_replace(());
+        if calls.is_empty() {
             table.running.remove(self.key);
         }
     }
@@ -172,6 +202,29 @@ mod tests {
             assert!(state.2.load(Ordering::Relaxed) <= 30, "{:?} requests", state.2);
             assert!(state.0.table().running.is_empty());
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn key_that_hangs_has_few_calls_and_the_other_callers_share_the_next() {
+        let state = Arc::new((SharedCalls::default(), AtomicU64::new(0), watch::Sender::new(false)));
+        let mut callers = JoinSet::new();
+        for _ in 0..100 {
+            let state = state.clone();
+            callers.spawn(async move {
+                let (calls, requests, is_answering) = &*state;
+                let request = || async {
+                    requests.fetch_add(1, Ordering::Relaxed);
+                    is_answering.subscribe().wait_for(|it| *it).await.unwrap();
+                    sleep(ROUND_TRIP).await;
+                };
+                calls.share_spaced((), ROUND_TRIP / 4, request).await;
+            });
+            sleep(WAIT_TIMEOUT).await;
+        }
+        assert_eq!(state.1.load(Ordering::Relaxed), RUNNING_MAX as u64);
+        state.2.send_replace(true);
+        callers.join_all().await;
+        assert_eq!(state.1.load(Ordering::Relaxed), RUNNING_MAX as u64 + 1);
     }
 
     #[tokio::test(start_paused = true)]

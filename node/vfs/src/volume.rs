@@ -4,17 +4,20 @@
 //! * Operations run with the given user's credentials. The caller has already authorised READ and WRITE.
 //! * A method whose name ends in `_now` never waits, and returns `None` if it would have to. Its async counterpart
 //!   always returns a result.
+//! * A cache answers as freshly as its policy requires for the [`Call`].
 //! * An object of another volume is refused with [`SourceError::BadHandle`].
 
 pub mod caching;
+mod call;
 
-use std::{any::Any, fmt, ops::ControlFlow, sync::Arc, time::Instant};
+use std::{any::Any, fmt, ops::ControlFlow, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_pages::Piped;
 use forebay_proto::cluster::{FileKey, NodeId};
 
+pub use self::call::{Call, Lister, Use};
 use crate::{
     AccessMask, Advice, Credentials, DirectoryEntry, FileAttributes, FileKind, NewObject, ObjectId, SeekWhat,
     SetAttributes, SourceError, SourceFsid, SourceHandle, SpaceAttributes, XattrSet,
@@ -169,16 +172,19 @@ pub struct WriteDone {
     pub verifier: u64,
 }
 
-/// How old the result of [`Volume::cached_attributes`] may be.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MaxAge {
-    /// Requested from the source or the file owner since this time. Such attributes are valid for a call that began
-    /// then, even if they have expired for later calls.
-    Since(Instant),
-    /// Within the attribute timeout, as the data of an open file is.
-    AttributeTimeout,
-    /// The last attributes that the source returned, however old, unless a mutation has made them uncertain.
-    Unlimited,
+/// The result of a lookup.
+#[derive(Clone, Debug)]
+pub struct Found {
+    pub object: Arc<dyn Object>,
+    /// For an open, the directory's change attribute.
+    pub change: u64,
+}
+
+impl Found {
+    /// The result for a call that is no open.
+    pub fn object(object: Arc<dyn Object>) -> Self {
+        Self { object, change: 0 }
+    }
 }
 
 /// The file tree of one export.
@@ -212,108 +218,48 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
     /// An object by its handle.
     async fn resolve(&self, user: &Credentials, fsid: SourceFsid, handle: &SourceHandle) -> Result<Arc<dyn Object>>;
 
-    fn attributes_now(&self, object: &dyn Object) -> Option<Result<FileAttributes>>;
+    fn attributes_now(&self, object: &dyn Object, call: Call) -> Option<Result<FileAttributes>>;
 
-    /// The attributes, revalidated as the cache policy requires.
-    async fn attributes(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<FileAttributes>;
+    /// The attributes. For an open by filehandle, a cache also fetches what else that needs.
+    async fn attributes(&self, user: &Credentials, object: &Arc<dyn Object>, call: Call) -> Result<FileAttributes>;
 
-    /// Cached attributes that satisfy `max_age`, even if they have expired. Never waits.
-    fn cached_attributes(&self, object: &dyn Object, max_age: MaxAge) -> Option<Result<FileAttributes>> {
-        match max_age {
-            MaxAge::Since(_) => None,
-            MaxAge::AttributeTimeout | MaxAge::Unlimited => self.attributes_now(object),
-        }
+    /// The last attributes that the source returned, however old, unless a mutation has made them uncertain. Never waits.
+    fn last_attributes(&self, object: &dyn Object) -> Option<FileAttributes> {
+        self.attributes_now(object, Use::Held.now())?.ok()
     }
 
     /// For each object, the result of a GETATTR at the source. It is background work, and may be refused.
     async fn probe(&self, user: &Credentials, objects: &[ObjectId]) -> Result<Vec<Result<()>>> {
         let mut results = Vec::with_capacity(objects.len());
         for object in objects {
-            let attributes =
-                async { self.attributes(user, &self.resolve(user, object.fsid, &object.handle).await?).await };
+            let attributes = async {
+                self.attributes(user, &self.resolve(user, object.fsid, &object.handle).await?, Use::Exact.now()).await
+            };
             results.push(attributes.await.map(drop));
         }
         Ok(results)
     }
 
-    /// Attributes from the source itself, whatever is cached.
-    async fn attributes_at_source(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<FileAttributes> {
-        self.attributes(user, object).await
-    }
-
     /// Space of an object's file system.
     async fn space(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<SpaceAttributes>;
 
-    /// The user's permissions on an object.
-    fn access_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<AccessMask>>;
-
     /// The user's permissions, with the attributes if they come at no extra cost.
-    fn look_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<AccessAndAttributes>> {
-        Some(self.access_now(user, object)?.map(|access| AccessAndAttributes { may: access, attributes: None }))
-    }
+    fn access_now(&self, user: &Credentials, object: &dyn Object, call: Call) -> Option<Result<AccessAndAttributes>>;
 
-    /// As [`Volume::cached_attributes`] with [`MaxAge::Since`], for the user's permissions.
-    fn access_since(&self, _user: &Credentials, _object: &dyn Object, _began: Instant) -> Option<Result<AccessMask>> {
-        None
-    }
-
-    /// The user's permissions on an object.
-    async fn access(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<AccessMask>;
-
-    /// As [`Volume::access`], but a refusal of write access never comes from a cache.
-    async fn access_to_write(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<AccessMask> {
-        self.access(user, object).await
-    }
+    /// The user's permissions on an object. For [`Use::OpenToWrite`], a refusal to write never comes from a cache.
+    async fn access(&self, user: &Credentials, object: &Arc<dyn Object>, call: Call) -> Result<AccessMask>;
 
     /// A name in a directory.
-    fn lookup_now(&self, user: &Credentials, dir: &dyn Object, name: &[u8]) -> Option<Result<Arc<dyn Object>>>;
+    fn lookup_now(&self, user: &Credentials, dir: &dyn Object, name: &[u8], call: Call) -> Option<Result<Found>>;
 
     /// A name in a directory.
-    async fn lookup(&self, user: &Credentials, dir: &Arc<dyn Object>, name: &[u8]) -> Result<Arc<dyn Object>>;
-
-    /// As [`Volume::lookup_to_open`].
-    fn lookup_to_open_now(
-        &self,
-        _user: &Credentials,
-        _dir: &dyn Object,
-        _name: &[u8],
-    ) -> Option<Result<(Arc<dyn Object>, u64)>> {
-        None
-    }
-
-    /// Looks up a name for an OPEN, with close-to-open revalidation. Also returns the directory's change attribute.
-    async fn lookup_to_open(
-        &self,
-        user: &Credentials,
-        dir: &Arc<dyn Object>,
-        name: &[u8],
-    ) -> Result<(Arc<dyn Object>, u64)>;
-
-    /// Close-to-open revalidation for an OPEN by filehandle.
-    async fn refresh_to_open(&self, _user: &Credentials, _object: &Arc<dyn Object>) -> Result<()> {
-        Ok(())
-    }
-
-    /// As [`Volume::lookup_to_open`], but never from stale attributes: an append at a stale size overwrites data.
-    async fn lookup_to_write(
-        &self,
-        user: &Credentials,
-        dir: &Arc<dyn Object>,
-        name: &[u8],
-    ) -> Result<(Arc<dyn Object>, u64)> {
-        self.lookup_to_open(user, dir, name).await
-    }
-
-    /// As [`Volume::refresh_to_open`], but never from stale attributes.
-    async fn refresh_to_write(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<()> {
-        self.refresh_to_open(user, object).await
-    }
+    async fn lookup(&self, user: &Credentials, dir: &Arc<dyn Object>, name: &[u8], call: Call) -> Result<Found>;
 
     /// The parent directory, or `None` at the root.
     async fn parent(&self, user: &Credentials, dir: &Arc<dyn Object>) -> Result<Option<Arc<dyn Object>>>;
 
     /// Data, and whether the file ends with it.
-    fn read_now(&self, file: &dyn Object, offset: u64, count: usize) -> Option<Result<(Bytes, bool)>>;
+    fn read_now(&self, file: &dyn Object, offset: u64, count: usize, call: Call) -> Option<Result<(Bytes, bool)>>;
 
     /// Data as page references for a zero-copy send, and whether the file ends with it. With `None` the caller uses
     /// [`Volume::read`]. With `no_zeros` the result is also `None` if the range may be all zeros.
@@ -334,6 +280,7 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
         file: &Arc<dyn Object>,
         offset: u64,
         count: usize,
+        call: Call,
     ) -> Result<(Bytes, bool)>;
 
     /// Writes, to stable storage if `stable`.
@@ -402,11 +349,8 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
         name: &[u8],
         _basis: Basis,
     ) -> Result<Resolved> {
-        let found = match self.lookup_now(user, &**dir, name) {
-            Some(found) => found,
-            None => self.lookup(user, dir, name).await,
-        };
-        Ok(Resolved { object: found.ok(), evidence: Evidence::Recent })
+        let found = self.lookup(user, dir, name, Use::Attributes.now()).await;
+        Ok(Resolved { object: found.ok().map(|found| found.object), evidence: Evidence::Recent })
     }
 
     async fn remove(
@@ -426,8 +370,8 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
 
     /// Pins an open file, so that it stays usable if another machine unlinks it. `None` if that is unnecessary or
     /// impossible.
-    async fn keep_open(&self, _user: &Credentials, _file: &Arc<dyn Object>) -> Option<Box<dyn OpenPin>> {
-        None
+    async fn keep_open(&self, _user: &Credentials, _file: &Arc<dyn Object>) -> Result<Option<Box<dyn OpenPin>>> {
+        Ok(None)
     }
 
     /// Whether a client may read an object without any call.
@@ -451,7 +395,7 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
     /// Where a symbolic link points.
     async fn read_link(&self, user: &Credentials, link: &Arc<dyn Object>) -> Result<Bytes>;
 
-    /// Passes the entries after `cookie` to `sink`, and returns whether it reached the end. Without `want_objects` the
+    /// Passes the entries after `cookie` to `sink`, and returns whether it reached the end. Without a `lister` the
     /// entries have names only.
     async fn read_directory(
         &self,
@@ -459,7 +403,7 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
         dir: &Arc<dyn Object>,
         cookie: u64,
         limits: ListLimits,
-        want_objects: bool,
+        lister: Option<Lister>,
         sink: EntrySink<'_>,
     ) -> Result<bool>;
 
@@ -514,13 +458,8 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
     }
 
     /// An object's ACL, in the volume's model.
-    async fn acl(&self, _user: &Credentials, _object: &Arc<dyn Object>) -> Result<Acl> {
+    async fn acl(&self, _user: &Credentials, _object: &Arc<dyn Object>, _call: Call) -> Result<Acl> {
         Err(SourceError::UNSUPPORTED)
-    }
-
-    /// As [`Volume::acl`], but never from a cache.
-    async fn acl_at_source(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<Acl> {
-        self.acl(user, object).await
     }
 
     /// Replaces an object's ACL with one in the volume's model.
@@ -539,10 +478,10 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
     }
 
     /// The value of an extended attribute.
-    async fn xattr_get(&self, user: &Credentials, object: &Arc<dyn Object>, name: &[u8]) -> Result<Bytes>;
+    async fn xattr_get(&self, user: &Credentials, object: &Arc<dyn Object>, name: &[u8], call: Call) -> Result<Bytes>;
 
     /// Names of extended attributes.
-    async fn xattr_list(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<Vec<Bytes>>;
+    async fn xattr_list(&self, user: &Credentials, object: &Arc<dyn Object>, call: Call) -> Result<Vec<Bytes>>;
 
     /// Sets an extended attribute.
     async fn xattr_set(
@@ -570,7 +509,7 @@ pub fn downcast_arc<T: Object>(object: &Arc<dyn Object>) -> Result<Arc<T>> {
     object.downcast().map_err(|_| SourceError::BadHandle)
 }
 
-/// The result of [`Volume::look_now`].
+/// The result of [`Volume::access_now`].
 #[derive(Clone, Debug)]
 pub struct AccessAndAttributes {
     /// The user's permissions.

@@ -1,22 +1,30 @@
-//! Checks, which make opens exact: a request that is sent to the source itself after the call has begun.
+//! Checks, which make calls exact: a request that is sent to the source itself after the call has begun.
 //!
 //! No node serves an older version than one that a reply from the source has shown, so whatever the call takes from the
 //! cache afterwards is at least as new. A check bypasses the file owner, and keeps this node's grant if nothing has changed.
 
 use std::{
-    sync::atomic::{AtomicUsize, Ordering::Relaxed},
-    time::Instant,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
 };
 
-use forebay_vfs::{Credentials, FileAttributes, SourceError};
+use forebay_vfs::{Credentials, FileAttributes, SourceError, remote::LookupOptions};
 
-use super::{AttributeCache, revalidation::validated_by_call};
+use super::AttributeCache;
 use crate::{
     context::Miss,
-    file::{CachedFile, Freshness},
+    file::{CachedFile, FileState, Freshness, Validated},
     freshness::Operation,
     policy::version_of,
 };
+
+/// The age at which the entry of a file that is being read is checked in the background, so that no READ waits for that.
+const RENEW_AFTER: Duration = Duration::from_millis(750);
+/// The renewals that follow the last READ.
+const RENEWALS: u8 = 4;
 
 /// The number of checks in flight.
 #[derive(Debug, Default)]
@@ -63,23 +71,68 @@ impl AttributeCache {
         self.need(&state, operation) == Freshness::Checked && !state.is_retained()
     }
 
-    /// Checks an object for a call that `began` then, unless another request of that call has. Returns `None` if the source
-    /// is down and `serve_stale` may let the cache answer.
+    /// Checks an object. Returns `None` if the source is down and `serve_stale` may let the cache answer.
     pub(crate) async fn check(
         &self,
         user: &Credentials,
         file: &CachedFile,
-        began: Instant,
-    ) -> Result<Option<FileAttributes>, SourceError> {
-        if let Some(validated) = validated_by_call(file, began) {
-            return Ok(Some(validated.attributes));
-        }
-        let (_in_flight, before) = (self.checks.begin(), Before::of(file));
-        let checked = self.unless_outage(Box::pin(self.request_check(user, file)).await)?;
+        operation: Operation,
+    ) -> Result<Option<Validated>, SourceError> {
+        let (_in_flight, before, began) = (self.checks.begin(), Before::of(file), Instant::now());
+        let recalls = operation.recalls(&self.context.policy());
+        let checked = self.unless_outage(Box::pin(self.request_check(user, file, recalls)).await)?;
         if let Some(attributes) = &checked {
             self.count_check(before, version_of(attributes) != before.version);
         }
-        if file.state().gone { Err(SourceError::Stale) } else { Ok(checked) }
+        if file.state().gone { Err(SourceError::Stale) } else { Ok(checked.map(|it| Validated::exact(it, began))) }
+    }
+
+    /// Records a use of a file's entry, and returns whether its [renewals](AttributeCache::renew) must be started. A brief
+    /// open has none.
+    #[inline]
+    pub(crate) fn starts_renewals(&self, state: &mut FileState, operation: Operation, now: Instant) -> bool {
+        if operation != Operation::Data {
+            return false;
+        }
+        if state.cold().is_some_and(|cold| cold.renewals > 0) {
+            state.cold_mut().renewals = RENEWALS;
+            return false;
+        }
+        state.asked.is_some_and(|asked| now.saturating_duration_since(asked) > RENEW_AFTER)
+            && state.version.is_stable()
+            && !state.is_retained()
+            && self.need(state, operation) == Freshness::Recent
+    }
+
+    /// Checks a file in the background for as long as it is being read. `is_due`: no request for it is about to be sent.
+    pub(crate) fn renew(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+        state: &mut FileState,
+        is_due: bool,
+    ) {
+        let (this, user, file) = (Arc::downgrade(self), user.clone(), file.clone());
+        state.cold_mut().renewals = RENEWALS;
+        let mut due = Instant::now() + if is_due { Duration::ZERO } else { RENEW_AFTER };
+        tokio::spawn(async move {
+            loop {
+                tokio::time::sleep_until(due.into()).await;
+                let Some(this) = this.upgrade() else { return };
+                // Replies to READs renew the entry too.
+                let (now, asked) = (Instant::now(), file.state().asked);
+                let renewed = asked.filter(|asked| *asked + RENEW_AFTER > now);
+                let has_failed = renewed.is_none() && this.request_check(&user, &file, false).await.is_err();
+                due = renewed.unwrap_or(now) + RENEW_AFTER;
+                let mut state = file.state();
+                let is_useless = has_failed || !state.version.is_stable();
+                let left = &mut state.cold_mut().renewals;
+                *left = if is_useless { 0 } else { *left - 1 };
+                if *left == 0 {
+                    return;
+                }
+            }
+        });
     }
 
     pub(crate) fn count_check(&self, before: Before, has_changed: bool) {
@@ -91,22 +144,27 @@ impl AttributeCache {
         }
     }
 
-    /// An NFSv4 source packs the checks that wait into one COMPOUND. At an NFSv3 source, those of one object share a call.
+    /// The checks of one object share a request, whatever their users. An NFSv4 source also packs those of several objects.
     pub(crate) async fn request_check(
         &self,
         user: &Credentials,
         file: &CachedFile,
+        recalls: bool,
     ) -> Result<FileAttributes, SourceError> {
         self.context.counters.revalidations.increment(1);
-        let request = || self.attributes_at_source(user, file);
-        if !self.context.is_nfs3 {
-            return request().await;
+        let options = LookupOptions { recalls, ..LookupOptions::default() };
+        let request = || async { (user.clone(), self.request_attributes(user, file, options).await) };
+        // Only a user who may read a file recalls it.
+        let may_read = || self.cached_access(user, file, &file.state(), Instant::now()).is_some_and(|mask| mask.read);
+        if !recalls || may_read() {
+            let key = (Miss::Check { recalls, is_own: false }, file.key(), &Credentials::root());
+            match self.context.share_check(key, request).await {
+                // An error may apply only to the user who got it, even STALE.
+                (by, Err(error)) if by != *user && error != SourceError::Unavailable => {}
+                (_, shared) => return shared,
+            }
         }
-        match self.context.share((Miss::Check, file.key(), &Credentials::root()), request).await {
-            // The source may have refused only another user.
-            Err(SourceError::Errno(libc::EACCES | libc::EPERM)) => request().await,
-            shared => shared,
-        }
+        self.context.share_check((Miss::Check { recalls, is_own: true }, file.key(), user), request).await.1
     }
 
     /// The result of a check, or `None` instead of an outage that `serve_stale` may cover.

@@ -9,7 +9,7 @@ use std::{collections::VecDeque, sync::Arc, time::Instant};
 use forebay_vfs::{
     AccessMask, Credentials, FileAttributes, FileKind, SourceError,
     remote::{LookupOptions, LookupTarget, ObjectInfo},
-    volume::{AccessAndAttributes, caching::Client},
+    volume::AccessAndAttributes,
 };
 use parking_lot::Mutex;
 
@@ -114,12 +114,17 @@ impl AttributeCache {
         &self,
         user: &Credentials,
         file: &Arc<CachedFile>,
+        recalls: bool,
     ) -> Result<ObjectInfo, SourceError> {
-        let (stamp, options) = (self.stamp_request(), LookupOptions { access: true, ..LookupOptions::default() });
-        let reply = self.lookup_at_source(user, LookupTarget::Object(file.id()), options).await;
-        let info = reply.and_then(|reply| reply.object).map_err(|error| self.mark_if_stale(file, error))?;
-        self.admit_with_access(user, &info, Some(file), stamp);
-        Ok(info)
+        let request = || async {
+            let (stamp, options) =
+                (self.stamp_request(), LookupOptions { access: true, recalls, ..LookupOptions::default() });
+            let reply = self.lookup_at_source(user, LookupTarget::Object(file.id()), options).await;
+            let info = reply.and_then(|reply| reply.object).map_err(|error| self.mark_if_stale(file, error))?;
+            self.admit_with_access(user, &info, Some(file), stamp);
+            Ok(info)
+        };
+        self.context.share_check((Miss::AtSource { recalls }, file.key(), user), request).await
     }
 
     /// The oldest request time for which an access mask is still valid. Masks last for the maximum attribute timeout,
@@ -137,41 +142,24 @@ impl AttributeCache {
         operation: Operation,
         began: Instant,
     ) -> Option<AccessMask> {
-        self.with_access(user, file, (operation, began), |access, _| access)
+        let state = file.state();
+        self.is_hit(file, &state, operation, began).then(|| self.cached_access(user, file, &state, began))?
     }
 
-    /// Combines [`AttributeCache::access_now`] and [`AttributeCache::attributes_now`].
+    /// As [`AttributeCache::attributes_now`], with a user's access mask.
     pub(crate) fn access_and_attributes_now(
         &self,
         user: &Credentials,
         file: &CachedFile,
-        client: Client,
+        operation: Operation,
+        began: Instant,
     ) -> Option<AccessAndAttributes> {
-        self.with_access(user, file, (self.stat(client), Instant::now()), |access, state| AccessAndAttributes {
-            may: access,
-            attributes: Some(self.client_attributes(state, state.attributes.clone())),
-        })
-    }
-
-    fn with_access<T>(
-        &self,
-        user: &Credentials,
-        file: &CachedFile,
-        (operation, began): (Operation, Instant),
-        build: impl FnOnce(AccessMask, &FileState) -> T,
-    ) -> Option<T> {
         let state = file.state();
-        if !self.is_hit(file, &state, operation, began) {
+        if !self.is_hit(file, &state, operation, began) && (state.gone || state.asked < Some(began)) {
             return None;
         }
-        Some(build(self.cached_access(user, file, &state, began)?, &state))
-    }
-
-    /// As [`AttributeCache::attributes_since`], for a user's access mask.
-    pub(crate) fn access_since(&self, user: &Credentials, file: &CachedFile, began: Instant) -> Option<AccessMask> {
-        let state = file.state();
-        let is_recent = !state.gone && state.asked.is_some_and(|validated_at| validated_at >= began);
-        if is_recent { self.cached_access(user, file, &state, Instant::now()) } else { None }
+        let may = self.cached_access(user, file, &state, began)?;
+        Some(AccessAndAttributes { may, attributes: Some(self.client_attributes(&state, state.attributes.clone())) })
     }
 
     /// A user's access mask as the source reports it, from the cache if possible.
@@ -194,8 +182,14 @@ impl AttributeCache {
                 return Ok(mask);
             }
         }
-        let fetch = || self.fetch_access(user, file, operation);
-        let fetched = self.context.share((Miss::Access, file.key(), user), fetch).await;
+        let fetched = match self.needs_check(file, operation) {
+            true => {
+                self.access_at_source(user, file, false).await.and_then(|it| it.access.ok_or(SourceError::UNSUPPORTED))
+            }
+            false => {
+                self.context.share((Miss::Access, file.key(), user), || self.fetch_access(user, file, operation)).await
+            }
+        };
         if fetched == Err(SourceError::Unavailable) { self.stale_access(user, file, operation) } else { fetched }
     }
 
@@ -230,7 +224,7 @@ impl AttributeCache {
             return Ok(mask);
         }
         let open = self.need(&file.state(), operation) == Freshness::Recent;
-        let (stamp, options) = (self.stamp_request(), LookupOptions { access: true, open, read: 0 });
+        let (stamp, options) = (self.stamp_request(), LookupOptions { access: true, open, ..LookupOptions::default() });
         let info = self.lookup_attributes(user, LookupTarget::Object(file.id()), options).await;
         let info = info.map_err(|error| self.mark_if_stale(file, error))?;
         self.admit_with_access(user, &info, Some(file), stamp);

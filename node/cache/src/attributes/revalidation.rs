@@ -6,7 +6,6 @@ use forebay_telemetry::trace;
 use forebay_vfs::{
     Credentials, FileAttributes, SourceError,
     remote::{AttributeSource, LookupOptions, LookupResult, LookupTarget, ObjectInfo, SourceCalls as _},
-    volume::caching::Client,
 };
 
 use super::AttributeCache;
@@ -32,8 +31,17 @@ impl AttributeCache {
         user: &Credentials,
         file: &CachedFile,
     ) -> Result<FileAttributes, SourceError> {
+        self.request_attributes(user, file, LookupOptions::default()).await
+    }
+
+    pub(super) async fn request_attributes(
+        &self,
+        user: &Credentials,
+        file: &CachedFile,
+        options: LookupOptions,
+    ) -> Result<FileAttributes, SourceError> {
         let stamp = self.stamp_request();
-        let reply = self.lookup_at_source(user, LookupTarget::Object(file.id()), LookupOptions::default()).await;
+        let reply = self.lookup_at_source(user, LookupTarget::Object(file.id()), options).await;
         let object = object_of(file, reply).map_err(|error| self.mark_if_stale(file, error))?;
         self.observe_or_confirm(file, &mut file.state(), (&object.attributes, stamp), &object.attributes_from);
         Ok(object.attributes)
@@ -58,19 +66,17 @@ impl AttributeCache {
         Ok(!is_served || version_of(&at_source) == version_of(&state.attributes))
     }
 
-    /// The cached attributes, if they are valid.
-    pub(crate) fn attributes_now(&self, file: &CachedFile, operation: Operation) -> Option<FileAttributes> {
-        let now = Instant::now();
+    /// The cached attributes, if they answer an operation that `began` then. Those that were requested since, as with a WRITE,
+    /// always do, even if they are no longer valid for new calls.
+    pub(crate) fn attributes_now(
+        &self,
+        file: &CachedFile,
+        operation: Operation,
+        began: Instant,
+    ) -> Option<FileAttributes> {
         let state = file.state();
-        let fresh = self.is_hit(file, &state, operation, now);
+        let fresh = self.is_hit(file, &state, operation, began) || state.is_valid_for_call(began);
         fresh.then(|| self.client_attributes(&state, state.attributes.clone()))
-    }
-
-    /// The attributes, if they were requested since `began`, as after a WRITE. They are correct for a call that began
-    /// then, even if they are no longer valid for new calls.
-    pub(crate) fn attributes_since(&self, file: &CachedFile, began: Instant) -> Option<FileAttributes> {
-        let state = file.state();
-        state.is_valid_for_call(began).then(|| self.client_attributes(&state, state.attributes.clone()))
     }
 
     /// Adjusts attributes for clients, which validate their caches by the change attribute. If that is a timestamp, a
@@ -94,9 +100,10 @@ impl AttributeCache {
         self: &Arc<Self>,
         user: &Credentials,
         file: &Arc<CachedFile>,
-        client: Client,
+        operation: Operation,
+        began: Instant,
     ) -> Result<FileAttributes, SourceError> {
-        let validated = self.revalidate(user, file, self.stat(client), Instant::now()).await?;
+        let validated = self.revalidate_attributes(user, file, operation, began).await?;
         Ok(self.client_attributes(&file.state(), validated.attributes))
     }
 
@@ -106,18 +113,33 @@ impl AttributeCache {
         self: &Arc<Self>,
         user: &Credentials,
         file: &Arc<CachedFile>,
-        operation: Operation,
+        mut operation: Operation,
         began: Instant,
     ) -> Result<Validated, SourceError> {
-        let need = {
-            let state = file.state();
-            match self.verdict(file, &state, operation, began) {
-                Verdict::Gone => return Err(SourceError::Stale),
-                Verdict::Revalidate(need) => need,
-                Verdict::Serve | Verdict::ServeAndConfirm | Verdict::ServeStale => return Ok(cached(&state, began)),
+        loop {
+            let need = {
+                let mut state = file.state();
+                let verdict = self.verdict(file, &state, operation, began);
+                if verdict != Verdict::Gone && self.starts_renewals(&mut state, operation, began) {
+                    self.renew(user, file, &mut state, verdict.is_hit());
+                }
+                match verdict {
+                    Verdict::Gone => return Err(SourceError::Stale),
+                    Verdict::Revalidate(need) => need,
+                    Verdict::Serve | Verdict::ServeAndConfirm | Verdict::ServeStale => {
+                        return Ok(cached(&state, began));
+                    }
+                }
+            };
+            if need != Freshness::Checked {
+                return Box::pin(self.request(user, file, (operation, need), began)).await;
             }
-        };
-        Box::pin(self.request(user, file, (operation, need), began)).await
+            // While the object is being mutated the reply is not cached, and a second one would not be either.
+            if let Some(checked) = self.check(user, file, operation).await?.filter(|_| file.state().changing > 0) {
+                return Ok(checked);
+            }
+            operation = Operation::AFTER_CHECK;
+        }
     }
 
     /// As [`AttributeCache::revalidate`], for a call that uses only the attributes. Those that have left the source since
@@ -129,9 +151,15 @@ impl AttributeCache {
         operation: Operation,
         began: Instant,
     ) -> Result<Validated, SourceError> {
-        match validated_by_call(file, began) {
-            Some(validated) => Ok(validated),
-            None => self.revalidate(user, file, operation, began).await,
+        if let Some(validated) = validated_by_call(file, began) {
+            return Ok(validated);
+        }
+        if !self.needs_check(file, operation) {
+            return self.revalidate(user, file, operation, began).await;
+        }
+        match self.check(user, file, operation).await? {
+            Some(checked) => Ok(checked),
+            None => self.revalidate(user, file, Operation::AFTER_CHECK, began).await,
         }
     }
 
@@ -148,11 +176,15 @@ impl AttributeCache {
         let is_too_old = |validated: &Validated| {
             need == Freshness::Recent && !lacks_only_data && validated.requested_at + OPEN_VALIDITY <= began
         };
+        let at_source = || async {
+            let (requested_at, recalls) = (Instant::now(), operation.recalls(&self.context.policy()));
+            Ok(Validated::exact(self.access_at_source(user, file, recalls).await?.attributes, requested_at))
+        };
         let requested = match need {
-            Freshness::Now => self.request_at_source(user, file).await,
+            Freshness::Now | Freshness::Checked => at_source().await,
             _ => match self.request_at_owner(user, file, (operation, need), lacks_only_data, began).await {
                 // The file owner's entry is stale.
-                Ok(validated) if is_too_old(&validated) => self.request_at_source(user, file).await,
+                Ok(validated) if is_too_old(&validated) => at_source().await,
                 requested => requested,
             },
         };
@@ -164,16 +196,6 @@ impl AttributeCache {
         let Operation::StatelessOpen { is_whole: false, may_modify } = operation else { return false };
         !self.context.ownership.is_owner(file.cluster_key())
             && self.need(&file.state(), Operation::StatelessOpen { is_whole: true, may_modify }) == Freshness::Timeout
-    }
-
-    /// Revalidates at the source itself, and caches the user's access mask too.
-    async fn request_at_source(&self, user: &Credentials, file: &Arc<CachedFile>) -> Result<Validated, SourceError> {
-        let request = || async {
-            let requested_at = Instant::now();
-            let attributes = self.access_at_source(user, file).await?.attributes;
-            Ok(Validated { attributes, is_stable: false, is_stale: false, need: Freshness::Now, requested_at })
-        };
-        self.context.share((Miss::AtSource, file.key(), user), request).await
     }
 
     async fn request_at_owner(
@@ -221,8 +243,8 @@ impl AttributeCache {
                 Ok(validated) if need == Freshness::Open && validated.need == need => return Ok(validated),
                 // The reply may have been invalidated in transit, so the entry is checked again.
                 Ok(_) if joined => may_join = false,
-                // The source may have refused only the other user.
-                Err(SourceError::Errno(libc::EACCES | libc::EPERM)) if joined => {
+                // The error may apply only to the other user.
+                Err(error) if joined && error != SourceError::Unavailable => {
                     let retry = || self.spawn_revalidation(user, file, need, 0, Instant::now());
                     return self.context.share((Miss::Attributes(need), file.key(), user), retry).await;
                 }
@@ -259,7 +281,12 @@ impl AttributeCache {
         single_flight::spawn(trace::propagate(async move {
             let stamp = this.stamp_request();
             // A file owner takes an open with ACCESS for an OPEN, and one without for a stateless open.
-            let options = LookupOptions { open: need != Freshness::Timeout, access: need == Freshness::Open, read };
+            let options = LookupOptions {
+                open: need != Freshness::Timeout,
+                access: need == Freshness::Open,
+                read,
+                recalls: false,
+            };
             let reply = this.lookup(&user, &LookupTarget::Object(file.id()), options).await;
             let reply = object_of(&file, reply).map(|reply| (reply.attributes, reply.attributes_from));
             let (result, origin) = match reply {
@@ -308,7 +335,7 @@ impl AttributeCache {
 }
 
 /// The attributes, if they have left the source since a call `began`.
-pub(super) fn validated_by_call(file: &CachedFile, began: Instant) -> Option<Validated> {
+fn validated_by_call(file: &CachedFile, began: Instant) -> Option<Validated> {
     let state = file.state();
     state.is_valid_for_call(began).then(|| cached(&state, began))
 }

@@ -177,11 +177,18 @@ impl DataCache {
     }
 
     /// Returns data and the EOF flag if the range lies within one chunk or part in RAM and needs no revalidation.
-    pub(crate) fn read_now(self: &Arc<Self>, file: &CachedFile, offset: u64, count: usize) -> Option<(Bytes, bool)> {
-        let now = Instant::now();
+    pub(crate) fn read_now(
+        self: &Arc<Self>,
+        file: &CachedFile,
+        (offset, count): (u64, usize),
+        operation: Operation,
+        now: Instant,
+    ) -> Option<(Bytes, bool)> {
         let (version_id, size, has_unread) = {
-            let state = file.state();
-            if state.changing > 0 || !self.attributes.is_hit(file, &state, Operation::Read, now) {
+            let mut state = file.state();
+            let is_hit = state.changing == 0 && self.attributes.is_hit(file, &state, operation, now);
+            // Renewals need the user.
+            if !is_hit || self.attributes.starts_renewals(&mut state, operation, now) {
                 return None;
             }
             (state.version_id(), state.attributes.size, state.has_unread())
@@ -248,18 +255,19 @@ impl DataCache {
         self: &Arc<Self>,
         user: &Credentials,
         file: &Arc<CachedFile>,
-        offset: u64,
-        count: usize,
+        (offset, count): (u64, usize),
+        operation: Operation,
+        began: Instant,
     ) -> Result<(Bytes, bool), SourceError> {
         let settles_at = file.state().settles_at(|| self.context.clock.now()).filter(|at| *at > Instant::now());
         if let Some(at) = settles_at {
             // Whatever is fetched before the version is stable would be fetched again.
             tokio::time::sleep_until(at.into()).await;
-            let exact = (Operation::Write, Freshness::Open);
+            let exact = (Operation::Exact, Freshness::Open);
             self.attributes
                 .unless_outage(Box::pin(self.attributes.request(user, file, exact, Instant::now())).await)?;
         }
-        let validated = self.attributes.revalidate(user, file, Operation::Read, Instant::now()).await?;
+        let validated = self.attributes.revalidate(user, file, operation, began).await?;
         let version_id = self.usable_version_id(file, &validated);
         let (size, attributes) = (validated.attributes.size, validated.attributes);
         if offset >= size || count == 0 {
@@ -417,8 +425,8 @@ impl DataCache {
                     self.count_sent(file.key(), fetched.origin, fetched.bytes.len() as u64);
                     return Ok(Some(fetched.bytes));
                 }
-                // A joined fetch may have been refused as read-ahead, or denied to another user.
-                Err(error) if error == SourceError::Stale || !plan.has_joined() => return Err(error),
+                // A joined fetch may have been refused as read-ahead, or have failed only for another user.
+                Err(error) if !plan.has_joined() => return Err(error),
                 Ok(None) | Err(_) => {}
             }
         }
@@ -519,7 +527,7 @@ impl DataCache {
         index: u64,
         intent: Intent,
     ) -> Result<WarmChunk, SourceError> {
-        let fill = if intent == Intent::Written { Fill::Read } else { Fill::Warm };
+        let fill = if matches!(intent, Intent::Read | Intent::Written) { Fill::Read } else { Fill::Warm };
         let target = ChunkTarget { intent, fill, ..self.target(file, index).ok_or(SourceError::Unavailable)? };
         let chunk = if self.cache.contains(&target.key).is_some() {
             WarmChunk::Present(target.length)

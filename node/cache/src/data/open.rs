@@ -11,16 +11,17 @@ use std::{
 use forebay_store::Fill;
 use forebay_vfs::{
     Credentials, FileKind, SourceError,
-    remote::{LookupOptions, LookupTarget, ObjectInfo},
+    remote::{Health, LookupOptions, LookupTarget, ObjectInfo},
 };
 
-use super::DataCache;
+use super::{DataCache, Intent};
 use crate::{
     CHUNK,
     context::Miss,
-    file::{CachedFile, FileState, Freshness, RequestStamp, Validated},
+    file::{CachedFile, FileState, Freshness, RequestStamp, Retained, Validated},
     freshness::{Operation, Verdict},
     policy::SMALL_FILE_MAX,
+    version::Version,
 };
 
 /// A larger file never counts as wholly cached. A long read may well outlast a chunk's stay in the cache.
@@ -79,18 +80,22 @@ impl DataCache {
         file: &Arc<CachedFile>,
         began: Instant,
     ) -> Result<(), SourceError> {
-        let (check, fill) = (self.attributes.check(user, file, began), self.revalidate_for_open(user, file, began));
+        let check = self.attributes.check(user, file, Operation::Open { is_whole: true });
+        let fill = self.revalidate_for_open(user, file, began);
         if !self.needs_piggyback(user, file, began) {
             // While the file is being mutated the reply is not cached, and a second one would not be either.
             let is_done = check.await?.is_some() && file.state().changing > 0;
             return if is_done { Ok(()) } else { self.complete_open(user, file, began).await };
         }
         if self.context.ownership.is_owner(file.cluster_key()) {
-            // Its request is a check, unless another call's has made it needless.
+            // Its request is a check, unless another open's has made it needless.
             fill.await?;
-            return check.await.map(drop);
+            let is_checked = file.state().is_valid_for_call(began);
+            return if is_checked { Ok(()) } else { check.await.map(drop) };
         }
-        tokio::try_join!(fill, check).map(drop)
+        tokio::try_join!(fill, check)?;
+        self.load_small(user, file).await;
+        Ok(())
     }
 
     /// Fetches what an OPEN that `began` then still lacks after its check.
@@ -101,10 +106,36 @@ impl DataCache {
         began: Instant,
     ) -> Result<(), SourceError> {
         let is_checked = file.state().is_valid_for_call(began);
-        if is_checked && !self.needs_piggyback(user, file, began) {
-            return Ok(());
+        if !is_checked || self.needs_piggyback(user, file, began) {
+            self.revalidate_for_open(user, file, began).await?;
         }
-        self.revalidate_for_open(user, file, began).await
+        self.load_small(user, file).await;
+        Ok(())
+    }
+
+    /// Fetches the data of a small file that no piggyback has brought. If that fails, the file is opened at the source.
+    async fn load_small(self: &Arc<Self>, user: &Credentials, file: &Arc<CachedFile>) {
+        let is_missing = {
+            let state = file.state();
+            let may_read =
+                || self.attributes.cached_access(user, file, &state, Instant::now()).is_some_and(|it| it.read);
+            state.version.is_stable() && self.piggyback_len(file, &state) > 0 && may_read()
+        };
+        if is_missing && self.context.ownership.owners() > 1 && self.context.remote.health() != Health::Down {
+            let _ = Box::pin(self.warm_chunk(user, file, 0, Intent::Read)).await;
+        }
+    }
+
+    /// Keeps a file readable that has vanished at the source. The mutation that removed it may have ended the version whose
+    /// data is cached.
+    pub(crate) fn retain(&self, file: Arc<CachedFile>) -> Retained {
+        let mut state = file.state();
+        let last = Version::stable(&state.attributes);
+        if !self.has_chunk(&file, state.version_id(), 0) && self.has_chunk(&file, last.number(), 0) {
+            state.version = last;
+        }
+        drop(state);
+        Retained::new(file)
     }
 
     /// With a grant, a READ gets the data from the file owner, which would revalidate it for a piggyback.
@@ -172,7 +203,9 @@ impl DataCache {
 
     /// Fetches and caches the attributes, the user's access mask and the first `read` bytes.
     async fn lookup_for_open(&self, user: &Credentials, file: &Arc<CachedFile>, read: u32) -> Result<(), SourceError> {
-        let (stamp, options) = (self.attributes.stamp_request(), LookupOptions { access: true, read, open: true });
+        let options =
+            LookupOptions { access: true, read, open: true, recalls: self.context.policy().opens_at_source() };
+        let stamp = self.attributes.stamp_request();
         match self.attributes.lookup_attributes(user, LookupTarget::Object(file.id()), options).await {
             Ok(info) => {
                 self.admit_object(user, &info, Some(file), (stamp, Fill::Read)).await;
@@ -185,9 +218,10 @@ impl DataCache {
         }
     }
 
-    /// [`Operation::Open`] of this object.
+    /// [`Operation::Open`] of this object, after its check.
     pub(crate) fn open(&self, file: &CachedFile, state: &FileState) -> Operation {
         Operation::Open { is_whole: file.kind() != FileKind::Regular || self.is_whole(file, state) }
+            .unchecked(&self.context.policy())
     }
 
     /// [`Operation::StatelessOpen`] of this object.

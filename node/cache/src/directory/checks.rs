@@ -4,7 +4,10 @@
 //! name. While other checks are in flight, a cached name is instead proved by the attributes of the directory and the
 //! object, whose requests all users and names share.
 
-use std::{sync::Arc, time::Instant};
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Instant,
+};
 
 use bytes::Bytes;
 use forebay_vfs::{
@@ -13,7 +16,7 @@ use forebay_vfs::{
 };
 
 use super::{
-    CachedName, DirectoryCache, FOLLOWER_WAIT,
+    CachedName, DirectoryCache, FOLLOWER_WAIT, PAGE_BYTES,
     lookup::NOT_DIRECTORY,
     open::{Opened, UNKNOWN_SIZE},
 };
@@ -21,20 +24,40 @@ use crate::{
     NO_ENTRY,
     attributes::checks::Before,
     file::{CachedFile, digest},
-    freshness::Operation,
+    for_client,
     policy::LookupCache,
 };
 
+/// A check carries the page of a directory with at most this many entries or, if none is cached, of this size.
+const CARRIED_MAX: usize = 512;
+const CARRIED_SIZE_MAX: u64 = 4096;
+
 impl DirectoryCache {
-    /// [`Operation::OpenDirectory`] for this client.
-    pub(crate) fn open_directory(&self) -> Operation {
-        Operation::OpenDirectory(self.context.rank(self.client))
+    /// Checks a directory by fetching its first page, if a listing is likely to follow. It would need that page anyway, since its
+    /// attributes must be as new as the open. In a cluster, a page brings no grants and so serves no later call.
+    pub(crate) async fn check_with_page(&self, user: &Credentials, dir: &Arc<CachedFile>) {
+        let in_flight = self.attributes.checks.begin();
+        if self.context.is_nfs3 || self.context.ownership.owners() > 1 || in_flight.others >= CROWD {
+            return;
+        }
+        let (size, access) = {
+            let state = dir.state();
+            (state.attributes.size, self.attributes.cached_access(user, dir, &state, Instant::now()))
+        };
+        let is_small = self.first_page(dir).map_or(size <= CARRIED_SIZE_MAX, |it| it.eof && it.len() <= CARRIED_MAX);
+        if is_small
+            && access.is_none_or(|mask| mask.read)
+            && let (_, Some(_leader)) = self.listing.join((dir.key(), 0, digest(user)))
+            && self.has_listed.swap(false, Relaxed)
+        {
+            // After an error, the check follows.
+            let _ = self.fetch_page(&for_client(user), dir, (0, PAGE_BYTES), true).await;
+        }
     }
 
     /// Whether a client's LOOKUP of this name needs a check.
     pub(crate) fn lookup_needs_check(&self, user: &Credentials, dir: &CachedFile, name: &[u8]) -> bool {
-        self.attributes.needs_check(dir, self.open_directory())
-            && !matches!(self.dentry(user, dir, name), CachedName::Negative)
+        self.attributes.needs_check(dir, self.ask()) && !matches!(self.dentry(user, dir, name), CachedName::Negative)
     }
 
     /// Resolves a name as the source has it after the call `began`. For an open, a request also brings the user's access
@@ -91,14 +114,15 @@ impl DirectoryCache {
         let proves_existing = in_flight.others >= CROWD && !self.context.is_nfs3 && !lacks_access;
         if in_flight.others > 0
             && leader.is_none()
-            && let Some(proven) = self.prove_name(user, (dir, name), proves_existing, began).await
+            && let Some(proven) = self.prove_name(user, (dir, name), (proves_existing, opened.is_some()), began).await
         {
             return proven;
         }
         // An NFSv3 source takes a second round trip for an access mask.
         let access = !self.context.is_nfs3 || lacks_access;
         let read = if leader.is_some() { missing_data } else { 0 };
-        self.request_at_source(user, (dir, name), LookupOptions { access, read, open: true }).await
+        self.request_at_source(user, (dir, name), LookupOptions { access, read, open: true, recalls: opened.is_some() })
+            .await
     }
 
     /// Checks the directory and the object of a cached name. `None` if that does not prove the name.
@@ -106,15 +130,15 @@ impl DirectoryCache {
         &self,
         user: &Credentials,
         (dir, name): (&CachedFile, &[u8]),
-        proves_existing: bool,
+        (proves_existing, is_open): (bool, bool),
         began: Instant,
     ) -> Option<Opened> {
         let file = self.provable_name(user, (dir, name), began)?;
         if file.is_some() && !proves_existing {
             return None;
         }
-        let check_file = async { Some(self.attributes.request_check(user, file.as_ref()?).await) };
-        let (directory, object) = tokio::join!(self.attributes.request_check(user, dir), check_file);
+        let check_file = async { Some(self.attributes.request_check(user, file.as_ref()?, is_open).await) };
+        let (directory, object) = tokio::join!(self.attributes.request_check(user, dir, false), check_file);
         let change = match directory {
             Ok(directory) => directory.change,
             Err(error) => return (error == SourceError::Unavailable).then_some(Err(error)),

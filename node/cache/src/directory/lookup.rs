@@ -72,7 +72,12 @@ impl DirectoryCache {
 
     /// The options of a lookup by name. The directory's owner applies the one-second rule to an `open`.
     pub(super) fn name_options(&self, read: u32) -> LookupOptions {
-        LookupOptions { access: true, read, open: self.need() == Freshness::Recent }
+        LookupOptions { access: true, read, open: self.need() == Freshness::Recent, recalls: false }
+    }
+
+    /// The options of a lookup by name for an OPEN.
+    pub(super) fn open_options(&self, read: u32) -> LookupOptions {
+        LookupOptions { recalls: self.context.policy().opens_at_source(), ..self.name_options(read) }
     }
 
     /// How fresh a directory must be for this client.
@@ -149,7 +154,7 @@ impl DirectoryCache {
             }
             _ => 0,
         };
-        self.request_at_source(user, (dir, name), self.name_options(read)).await
+        self.request_at_source(user, (dir, name), self.open_options(read)).await
     }
 
     pub(super) async fn request_at_source(
@@ -158,12 +163,15 @@ impl DirectoryCache {
         (dir, name): (&Arc<CachedFile>, &[u8]),
         options: LookupOptions,
     ) -> Result<(Arc<CachedFile>, u64), SourceError> {
-        let (stamp, target) =
-            (self.attributes.stamp_request(), LookupTarget::Name(dir.id(), Bytes::copy_from_slice(name)));
-        match self.attributes.lookup_at_source(user, target, options).await {
-            Ok(reply) => self.cache_lookup(user, dir, name, &reply, stamp).await,
-            Err(error) => Err(self.attributes.mark_if_stale(dir, error)),
-        }
+        let name = Bytes::copy_from_slice(name);
+        let request = || async {
+            let (stamp, target) = (self.attributes.stamp_request(), LookupTarget::Name(dir.id(), name.clone()));
+            match self.attributes.lookup_at_source(user, target, options).await {
+                Ok(reply) => self.cache_lookup(user, dir, &name, &reply, stamp).await,
+                Err(error) => Err(self.attributes.mark_if_stale(dir, error)),
+            }
+        };
+        self.context.share_check((Miss::NameAtSource(name.clone(), options), dir.key(), user), request).await
     }
 
     pub(crate) async fn lookup(

@@ -7,7 +7,10 @@ mod speculation;
 
 use std::{
     ops::ControlFlow,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::{Duration, Instant},
 };
 
@@ -15,7 +18,7 @@ use bytes::Bytes;
 use forebay_vfs::{
     Credentials, DirectoryEntry, EntryObject, FileAttributes, FileKind, ObjectId, SourceError, SourceHandle,
     remote::{LookupOptions, LookupTarget, Page, Purpose, RequestContext, SourceCalls as _},
-    volume::{EntrySink, ListLimits, caching::Client},
+    volume::{EntrySink, ListLimits, Use, caching::Client},
 };
 
 pub(crate) use self::{
@@ -85,6 +88,8 @@ pub(crate) struct ListRequest<'a> {
     pub(crate) limits: ListLimits,
     /// `None`: entries have no attributes.
     pub(crate) reader: Option<Reader<'a>>,
+    /// When the client opened the directory. If that was checked, the attributes must be as new.
+    pub(crate) opened: Option<Instant>,
 }
 
 /// Whether an entry's cached attributes have been validated.
@@ -124,13 +129,15 @@ pub(crate) struct DirectoryCache {
     opening: SingleFlight<(u128, Bytes), ()>,
     /// Directory pages that are being fetched or revalidated, by directory, cookie and user.
     listing: SingleFlight<(u128, u64, u64), ()>,
+    /// A client has begun a listing since a check last carried a page. So at most one is fetched in vain for each listing.
+    has_listed: Arc<AtomicBool>,
 }
 
 impl DirectoryCache {
     pub(crate) fn new(context: Arc<Context>, attributes: Arc<AttributeCache>, data: Arc<DataCache>) -> Self {
         let pages = Arc::new(Pages::new(context.options().page_bytes_max()));
         let (opening, listing) = (SingleFlight::default(), SingleFlight::default());
-        Self { client: Client::Reader, context, attributes, data, pages, opening, listing }
+        Self { client: Client::Reader, context, attributes, data, pages, opening, listing, has_listed: Arc::default() }
     }
 
     /// The same cache for another kind of client.
@@ -142,6 +149,27 @@ impl DirectoryCache {
     #[inline]
     pub(crate) fn stat(&self) -> Operation {
         self.attributes.stat(self.client)
+    }
+
+    /// [`Operation::Ask`] for this client.
+    #[inline]
+    pub(crate) fn ask(&self) -> Operation {
+        Operation::Ask(self.context.rank(self.client))
+    }
+
+    /// What a call of this client needs an entry for.
+    #[inline]
+    pub(crate) fn operation(&self, purpose: Use) -> Operation {
+        match purpose {
+            Use::Held => Operation::Read,
+            Use::Data => Operation::Data,
+            Use::Reread => Operation::Reread,
+            Use::Attributes => self.stat(),
+            Use::Ask => self.ask(),
+            Use::Open => Operation::Open { is_whole: false },
+            Use::OpenToWrite => Operation::OpenToWrite,
+            Use::Exact => Operation::Exact,
+        }
     }
 
     /// [`Operation::StatelessOpen`] for a user of this client.
@@ -189,7 +217,9 @@ impl DirectoryCache {
         if self.attributes.revalidate(user, dir, self.stat(), began).await?.is_stale {
             return self.list_stale((who, dir), request, sink);
         }
-        let ListRequest { cookie, limits: ListLimits { entries: max, bytes }, reader } = request;
+        let ListRequest { cookie, limits: ListLimits { entries: max, bytes }, reader, opened } = request;
+        let opened = opened.filter(|_| self.attributes.needs_check(dir, self.ask()));
+        self.has_listed.fetch_or(opened.is_some() && cookie == 0, Relaxed);
         let want_files = reader.is_some();
         // Entries beyond what fits in the reply would be resolved in vain.
         let likely = (bytes / ENTRY_BYTES).max(REVALIDATE_MAX);
@@ -199,10 +229,20 @@ impl DirectoryCache {
         loop {
             let limit = likely.min(max - taken).max(1);
             let mut cached = self.part_now((who, dir), cookie, limit, (self.stat(), began));
-            let invalid = match (&cached, reader) {
+            let mut invalid = match (&cached, reader) {
                 (Some((resolved, _)), Some(reader)) => self.invalid_entries(resolved, reader, began),
                 _ => InvalidEntries::default(),
             };
+            if let Some(opened) = opened {
+                // An entry that the rule would revalidate still serves the call since whose beginning it was requested.
+                let is_proven = |(index, file): (usize, &Arc<CachedFile>)| {
+                    let since = if invalid.indices.binary_search(&index).is_ok() { began } else { opened };
+                    let state = file.state();
+                    state.has_names() && state.asked >= Some(since)
+                };
+                outdated = cached.take_if(|(page, _)| !page.files().all(is_proven)).map(|(page, _)| page).or(outdated);
+                invalid = InvalidEntries::default();
+            }
             // Fetching the page again is cheaper than revalidating many entries, unless it is listed repeatedly.
             let is_cheap = |resolved: &ResolvedPage| {
                 invalid.targets.is_empty()
@@ -279,7 +319,7 @@ impl DirectoryCache {
     fn list_stale(
         &self,
         (who, dir): (u64, &CachedFile),
-        ListRequest { mut cookie, limits, reader }: ListRequest<'_>,
+        ListRequest { mut cookie, limits, reader, .. }: ListRequest<'_>,
         sink: EntrySink<'_>,
     ) -> Result<bool, SourceError> {
         self.attributes.or_stale(dir, self.stat(), SourceError::Unavailable)?;
@@ -441,7 +481,7 @@ impl DirectoryCache {
 
     fn entry_operation(&self, file: &CachedFile, state: &FileState, reader: Reader<'_>, now: Instant) -> Operation {
         match (reader, file.kind()) {
-            (Reader::Cache, FileKind::Regular) => self.open_by_cache(file, state),
+            (Reader::Cache, FileKind::Regular) => self.open_by_cache(file, state).unchecked(&self.context.policy()),
             (Reader::Nfs3(user), FileKind::Regular) => {
                 Operation::StatelessListing { may_modify: self.attributes.may_modify(user, file, state, now) }
             }

@@ -172,7 +172,7 @@ impl DirectoryCache {
         self.context.counters.name_misses.increment(1);
         let stamp = self.attributes.stamp_request();
         let target = LookupTarget::Name(dir.id(), name.clone());
-        match self.attributes.lookup(user, &target, self.name_options(read)).await {
+        match self.attributes.lookup(user, &target, self.open_options(read)).await {
             Ok(reply) => {
                 self.cache_lookup(user, dir, name, &reply, stamp).await.map(|(file, change)| (file, change, true))
             }

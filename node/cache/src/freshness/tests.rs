@@ -25,10 +25,15 @@ fn rows() -> Vec<Row> {
     let directory = |label, operation| Row { kind: FileKind::Directory, ..file(label, LARGE, operation) };
     let link = |label, operation| Row { kind: FileKind::Symlink, ..file(label, 1, operation) };
     let (small, other) = ("Open of a small, wholly cached file", "Any other open of a file");
-    let names = "Names and listings; attributes and permissions of a directory or link";
-    let attributes = "Attributes and permissions of a file";
+    let asked = [
+        "Open of a directory; attributes and permissions of a directory or link",
+        "Attributes and permissions of a file",
+    ];
+    let names = "Names in a listing; a directory's or link's attributes that accompany another call";
+    let attributes = "A file's attributes that accompany another call";
     vec![
-        file("NFSv4 open for writing; exclusive lock", 1, |_| Write),
+        file("NFSv4 open for writing; exclusive lock", 1, |_| OpenToWrite),
+        file("NFSv4 open for writing; exclusive lock", 1, |_| Exact),
         file("Shared lock", 1, |_| SharedLock),
         file(small, SMALL_FILE_MAX, |_| Open { is_whole: true }),
         file(small, 1, |_| StatelessOpen { is_whole: true, may_modify: false }),
@@ -40,7 +45,9 @@ fn rows() -> Vec<Row> {
         Row { is_quiet: false, ..file("The same, if it is not quiet", LARGE, |_| Open { is_whole: false }) },
         file(other, LARGE, |_| Open { is_whole: true }),
         file(other, LARGE, |_| StatelessOpen { is_whole: true, may_modify: false }),
-        directory("Open of a directory", OpenDirectory),
+        directory(asked[0], Ask),
+        link(asked[0], Ask),
+        file(asked[1], LARGE, Ask),
         directory("Missing name in a quiet directory", MissingName),
         Row { is_quiet: false, ..directory("Missing name in any other directory", MissingName) },
         link("Target of a symbolic link", |_| StatelessOpen { is_whole: true, may_modify: false }),
@@ -51,7 +58,8 @@ fn rows() -> Vec<Row> {
         file("The same in an NFSv3 listing, if the user may modify it", LARGE, |client| StatelessListing {
             may_modify: client == Client::Writer,
         }),
-        file("Data of an open file", LARGE, |_| Read),
+        file("Data that the client has read before in this open", LARGE, |_| Reread),
+        file("Other data of an open file", LARGE, |_| Data),
     ]
 }
 
@@ -92,12 +100,6 @@ impl Row {
 
     /// The manual's word for the ages at which an entry answers.
     fn cell(self, policy: Policy, client: Client) -> &'static str {
-        let now = Instant::now();
-        if need(&self.entry(&policy, now).state(), (self.operation)(client), &policy, self.is_quiet, now)
-            == Freshness::Checked
-        {
-            return "exact";
-        }
         let timeout = policy.min_timeout(self.kind).as_millis().max(3_000) as u64;
         let verdicts = [1, 999, 1_000, timeout * 3 / 4, timeout].map(|age| self.verdict(policy, client, CURRENT, age));
         match verdicts.map(Verdict::is_hit) {
@@ -151,7 +153,7 @@ fn outage_is_covered_only_by_serve_stale_and_never_for_writers() {
             row.verdict(policy, Client::Writer, down, age).is_hit()
         };
         assert!(!row.verdict(Policy::preset(consistency), Client::Writer, down, 45_000).is_hit(), "{}", row.label);
-        assert_eq!(at(60, 45_000), (row.operation)(Client::Writer) != Operation::Write, "{}", row.label);
+        assert_eq!(at(60, 45_000), !row.label.contains("for writing"), "{}", row.label);
         assert!(!at(60, 3_600_000), "{}: `serve_stale` has no end", row.label);
     }
 }

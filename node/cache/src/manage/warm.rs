@@ -337,7 +337,8 @@ impl<'a> Warmer<'a> {
         let largest = files.iter().map(|entry| entry.attributes.size).max().unwrap_or(0);
         // A file owner would take a batch with ACCESS for a prefetch, and drop it under load.
         let access = source.context.ownership.owners() == 1;
-        let options = LookupOptions { access, read: u32::try_from(largest).unwrap_or(u32::MAX), open: false };
+        let options =
+            LookupOptions { access, read: u32::try_from(largest).unwrap_or(u32::MAX), open: false, recalls: false };
         for entry in &files {
             self.pin(entry).await;
         }
@@ -398,7 +399,7 @@ impl<'a> Warmer<'a> {
     async fn start_large(&self, mut entry: TreeEntry, attempt: u32) -> Option<Job> {
         let (attributes, user) = (&self.source.attributes, self.user);
         self.pin(&entry).await;
-        let options = LookupOptions { access: true, read: 0, open: false };
+        let options = LookupOptions { access: true, read: 0, open: false, recalls: false };
         let lookup = || attributes.lookup_attributes(user, LookupTarget::Object(entry.id), options);
         let (object, stamp) = self.request(slice::from_ref(&entry), lookup).await?;
         if object.attributes.kind != FileKind::Regular {

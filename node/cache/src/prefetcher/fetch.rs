@@ -90,7 +90,7 @@ impl Prefetcher {
         check(Needs::ATTRIBUTES, &|| is_hit(Operation::Read));
         check(Needs::FRESH, &|| match file.kind() {
             FileKind::Directory => is_hit(self.directories.stat()),
-            _ => is_hit(self.directories.stateless_open(user, file, &state, at)),
+            _ => is_hit(self.directories.stateless_open(user, file, &state, at).unchecked(&self.context.policy())),
         });
         check(Needs::ACCESS, &|| state.access(who, self.attributes.access_cutoff(file, at)).is_some());
         if file.kind() == FileKind::Regular && state.attributes.size > 0 {

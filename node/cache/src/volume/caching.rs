@@ -4,23 +4,17 @@ use std::{pin::pin, sync::Arc, time::Instant};
 
 use async_trait::async_trait;
 use forebay_vfs::{
-    AccessMask, Credentials, FileKind, SourceError,
+    Credentials, FileKind, SourceError,
     remote::{Health, OpenPin},
     volume::{
-        EntrySink, ListLimits, Object, Volume,
+        Object, Volume,
         caching::{CachingVolume, Client, Confirmation, LockKind, LockPolicy, Stateless, StatelessCall, StatelessOpen},
         downcast, downcast_arc,
     },
 };
 
 use super::{CachedVolume, Result};
-use crate::{
-    CachedFile, Consistency,
-    directory::{ListRequest, Reader},
-    file::{Freshness, Needs, Retained},
-    freshness::Operation,
-    policy::SMALL_FILE_MAX,
-};
+use crate::{CachedFile, Consistency, file::Freshness, freshness::Operation, policy::SMALL_FILE_MAX};
 
 #[async_trait]
 impl CachingVolume for CachedVolume {
@@ -71,17 +65,11 @@ impl CachingVolume for CachedVolume {
         kind: LockKind,
     ) -> Result<Option<Box<dyn OpenPin>>> {
         let file = downcast_arc(file)?;
-        let operation = if kind == LockKind::Exclusive { Operation::Write } else { Operation::SharedLock };
-        let (attributes, began) = (&self.0.attributes, Instant::now());
-        let revalidation = async {
-            if !attributes.needs_check(&file, operation) || attributes.check(user, &file, began).await?.is_none() {
-                attributes.revalidate(user, &file, operation, began).await?;
-            }
-            Ok(())
-        };
+        let operation = if kind == LockKind::Exclusive { Operation::Exact } else { Operation::SharedLock };
+        let revalidation = pin!(self.0.attributes.revalidate_attributes(user, &file, operation, Instant::now()));
         match self.on(user, &file, revalidation).await {
-            Err(SourceError::Stale) => Ok(Some(Box::new(Retained::new(file)))),
-            validated => validated.map(|()| None),
+            Err(SourceError::Stale) => Ok(Some(Box::new(self.0.data.retain(file.clone())))),
+            validated => validated.map(|_| None),
         }
     }
 
@@ -92,60 +80,28 @@ impl CachingVolume for CachedVolume {
         LockPolicy {
             needs_source: has_other_writers && (is_exact || self.0.client == Client::Writer),
             serves_stale: !policy.serve_stale.is_zero(),
+            // Every call asks anyway.
+            has_horizons: policy.consistency != Consistency::Strict,
         }
-    }
-
-    async fn revalidate_after(&self, user: &Credentials, object: &Arc<dyn Object>, horizon: Instant) -> Result<()> {
-        if self.predates(&**object, horizon) {
-            let file = downcast_arc(object)?;
-            self.on(user, &file, self.0.attributes.revalidate(user, &file, Operation::Write, Instant::now())).await?;
-        }
-        Ok(())
-    }
-
-    fn predates(&self, object: &dyn Object, horizon: Instant) -> bool {
-        // Under `strict`, every call asks anyway.
-        self.0.policy().consistency != Consistency::Strict
-            && downcast::<CachedFile>(object).is_ok_and(|file| file.state().predates(horizon))
     }
 
     fn checks_opens(&self) -> bool {
         self.0.policy().checks_opens
     }
 
-    async fn open_directory(&self, user: &Credentials, dir: &Arc<dyn Object>, began: Instant) -> Result<()> {
-        self.check(user, &downcast_arc(dir)?, self.0.directories.open_directory(), began).await.map(drop)
+    fn has_all_data(&self, file: &dyn Object) -> bool {
+        downcast::<CachedFile>(file).is_ok_and(|file| self.0.data.is_whole(file, &file.state()))
     }
 
-    async fn lookup_for_client(
-        &self,
-        user: &Credentials,
-        dir: &Arc<dyn Object>,
-        name: &[u8],
-    ) -> Result<Arc<dyn Object>> {
-        let (dir, began, directories) = (downcast_arc(dir)?, Instant::now(), &self.0.directories);
-        let needs_check = directories.lookup_needs_check(user, &dir, name);
-        let needs = if needs_check { Needs::CHECK } else { Needs::NONE };
-        let lookup = pin!(async {
-            if needs_check
-                && let Some((file, _)) = self.0.check_name(user, (&dir, name), false, began).await?
-                && file.state().has_names()
-            {
-                return Ok(file);
-            }
-            self.0.lookup(user, &dir, name).await
-        });
-        let lookup = self.0.prefetcher.demand_name(user, (&dir, name), needs, lookup, |file| file);
-        let file = self.or_stored_name(self.on(user, &dir, lookup).await, user, (&dir, name)).await?;
-        if needs_check {
-            file.marks.add_use(self.stat_needs());
-        }
-        Ok(file)
-    }
-
-    fn data_access_now(&self, user: &Credentials, file: &dyn Object) -> Option<AccessMask> {
-        let access = |file: &CachedFile| self.0.attributes.access_now(user, file, Operation::Read, Instant::now());
-        self.hit(Some(user), file, Needs::METADATA, access)?.ok()
+    fn needs_open_at_source(&self, file: &dyn Object, writes: bool) -> bool {
+        // The data of a tentative version does not outlast the removal of its file.
+        let is_kept = |file: &CachedFile| {
+            let state = file.state();
+            state.is_retained()
+                || (state.version.is_stable() || state.attributes.size == 0) && self.0.data.is_whole(file, &state)
+        };
+        let has_opens = self.0.policy().opens_at_source() && !self.0.context.is_nfs3 && !self.is_source_down();
+        has_opens && (writes || !downcast(file).is_ok_and(is_kept))
     }
 
     async fn open_statelessly(
@@ -161,11 +117,8 @@ impl CachingVolume for CachedVolume {
             Stateless::Nfs3 => self.0.directories.stateless_open(user, &file, &file.state(), began),
             Stateless::Cache => self.0.directories.open_by_cache(&file, &file.state()),
         };
-        if (call == StatelessCall::GetAttr || file.state().is_valid_for_call(began))
-            && let Some(checked) = self.check(user, &file, operation, began).await?
-        {
-            return self.on_open(user, &file, async { Ok(StatelessOpen::Validated((&checked).into())) }).await;
-        }
+        let is_checked = call == StatelessCall::GetAttr || file.state().is_valid_for_call(began);
+        let operation = if is_checked { operation } else { operation.unchecked(&self.0.policy()) };
         // The outcome of a mutation in flight could not be told from another machine's change.
         let may_be_misled = || {
             let state = file.state();
@@ -173,8 +126,7 @@ impl CachingVolume for CachedVolume {
                 && state.changing == 0
                 && (by == Stateless::Cache || self.0.attributes.may_modify(user, &file, &state, began))
         };
-        let revalidation = pin!(self.0.attributes.revalidate_attributes(user, &file, operation, began));
-        let revalidation = self.0.prefetcher.demand(user, &file, Needs::ATTRIBUTES | Needs::FRESH, revalidation);
+        let revalidation = pin!(self.validate(user, &file, operation, began));
         Ok(match self.on_open(user, &file, revalidation).await? {
             validated if !validated.is_stale => StatelessOpen::Validated((&validated.attributes).into()),
             validated if may_be_misled() => StatelessOpen::StaleForWriter((&validated.attributes).into()),
@@ -206,20 +158,5 @@ impl CachingVolume for CachedVolume {
         let state = file.state();
         let may_be_misled = is_writer && self.0.attributes.may_modify(user, file, &state, Instant::now());
         state.attributes.size <= SMALL_FILE_MAX && !may_be_misled
-    }
-
-    async fn list_statelessly(
-        &self,
-        user: &Credentials,
-        dir: &Arc<dyn Object>,
-        by: Stateless,
-        (cookie, limits): (u64, ListLimits),
-        sink: EntrySink<'_>,
-    ) -> Result<bool> {
-        let reader = match by {
-            Stateless::Nfs3 => self.0.directories.nfs3_reader(user),
-            Stateless::Cache => Reader::Cache,
-        };
-        self.list(user, dir, ListRequest { cookie, limits, reader: Some(reader) }, sink).await
     }
 }

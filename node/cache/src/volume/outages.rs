@@ -1,8 +1,6 @@
 //! Where a client's call meets the [stored names](crate::stored_names) and the [journal](crate::journal). The futures of both
 //! are boxed, so that they do not enlarge those of all calls.
 
-use std::sync::Arc;
-
 use forebay_vfs::{AccessMask, Credentials, FileKind, SourceError};
 
 use super::{CachedVolume, Result};
@@ -29,16 +27,6 @@ impl CachedVolume {
             return answer;
         }
         result
-    }
-
-    pub(super) async fn or_stored_name(
-        &self,
-        result: Result<Arc<CachedFile>>,
-        user: &Credentials,
-        (dir, name): (&CachedFile, &[u8]),
-    ) -> Result<Arc<CachedFile>> {
-        let stored = || async { Some(self.0.names.lookup(user, dir, name).await?.map(|(file, _)| file)) };
-        self.or_stored(result, stored).await
     }
 
     /// Records what a call that has ended with `error` has shown, before its client learns of it.

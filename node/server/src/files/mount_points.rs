@@ -10,7 +10,10 @@ use std::{
 use ahash::HashMap;
 use bytes::Bytes;
 use forebay_proto::nfs4::Status;
-use forebay_vfs::{Credentials, ObjectId, SourceError, volume::Object};
+use forebay_vfs::{
+    Credentials, ObjectId, SourceError,
+    volume::{Object, Use},
+};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 
@@ -126,7 +129,7 @@ pub(super) async fn resolve(export: &Export, path: &[Bytes]) -> Result<Arc<dyn O
 async fn resolve_as(export: &Export, user: &Credentials, path: &[Bytes]) -> Result<Arc<dyn Object>, SourceError> {
     let mut object = export.volume.root(user).await?;
     for name in path {
-        object = export.volume.lookup(user, &object, name).await?;
+        object = export.volume.lookup(user, &object, name, Use::Attributes.now()).await?.object;
     }
     Ok(object)
 }

@@ -6,7 +6,7 @@
 
 mod entry;
 
-use std::{ops::ControlFlow, sync::Arc, time::Instant};
+use std::{ops::ControlFlow, sync::Arc};
 
 use bytes::Bytes;
 use forebay_proto::{
@@ -18,8 +18,8 @@ use forebay_vfs::{
     SetAttributes, SourceError, SpaceAttributes, UNKNOWN_ID, XattrSet,
     remote::{DirectoryChange, OpenPin},
     volume::{
-        AccessAndAttributes, EntrySink, FileAt, ListLimits, MaxAge, Object, Volume, WriteDone,
-        caching::{CachingVolume, Stateless},
+        AccessAndAttributes, Call, EntrySink, FileAt, Found, ListLimits, Lister, Object, Use, Volume, WriteDone,
+        caching::CachingVolume,
     },
 };
 
@@ -36,20 +36,8 @@ pub struct ExportObject {
     pub file: Arc<dyn Object>,
 }
 
-/// The object that a name resolves to, and its directory's change attribute.
-type Found = (Arc<dyn Object>, u64);
-
 /// A pin that keeps an unlinked file usable for those who have it open.
 pub type FilePin = Option<(StateKey, Box<dyn OpenPin>)>;
-
-/// What a listing has for each entry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Detail {
-    Names,
-    Objects,
-    /// Objects for a caller that has no OPEN.
-    Stateless(Stateless),
-}
 
 impl ExportObject {
     /// The object's key in the NFS state tables.
@@ -66,8 +54,8 @@ impl ExportObject {
 
     /// The inode number, if the attributes are cached.
     pub(crate) fn inode(&self) -> Option<u64> {
-        let cached = self.volume().cached_attributes(&*self.file, MaxAge::Unlimited);
-        Some(cached.or_else(|| self.data_attributes_now())?.ok()?.fileid)
+        let last = self.volume().last_attributes(&*self.file);
+        Some(last.or_else(|| self.attributes_now(Use::Held.now())?.ok())?.fileid)
     }
 
     /// The key of another object on the same file system.
@@ -89,8 +77,8 @@ impl ExportObject {
 
     /// Whether the names in a page of this directory should be recorded. They are if its version is not cached.
     fn is_page_due(&self, cookie: u64, limits: ListLimits) -> bool {
-        let cached = self.volume().cached_attributes(&*self.file, MaxAge::Unlimited);
-        let (Some(names), Some(Ok(attributes))) = (self.export.names.get(), cached) else { return true };
+        let cached = self.volume().last_attributes(&*self.file);
+        let (Some(names), Some(attributes)) = (self.export.names.get(), cached) else { return true };
         let page = [self.key().0 as u64, attributes.change, cookie, limits.bytes as u64];
         names.is_page_due(xxh3_64(page.map(u64::to_ne_bytes).as_flattened()))
     }
@@ -120,40 +108,21 @@ impl ExportObject {
     }
 
     /// Returns the attributes if that needs no waiting.
-    pub fn attributes_now(&self) -> Option<Result<FileAttributes, SourceError>> {
-        self.volume().attributes_now(&*self.file)
+    pub fn attributes_now(&self, call: Call) -> Option<Result<FileAttributes, SourceError>> {
+        self.volume().attributes_now(&*self.file, call)
     }
 
-    /// Like [`ExportObject::attributes_now`], but they need only be as fresh as the data of an open file.
-    pub(crate) fn data_attributes_now(&self) -> Option<Result<FileAttributes, SourceError>> {
-        self.volume().cached_attributes(&*self.file, MaxAge::AttributeTimeout)
-    }
-
-    /// Returns attributes that are as fresh as the export's policy requires.
-    pub async fn attributes(&self, caller: &Caller) -> Result<FileAttributes, Status> {
-        match self.attributes_now() {
+    /// Returns attributes that are as fresh as the export's policy requires for the call.
+    pub(crate) async fn attributes_for(&self, caller: &Caller, call: Call) -> Result<FileAttributes, Status> {
+        match self.attributes_now(call) {
             Some(attrs) => Ok(attrs?),
-            None => Ok(self.volume().attributes(&self.credentials(caller), &self.file).await?),
+            None => Ok(self.volume().attributes(&self.credentials(caller), &self.file, call).await?),
         }
     }
 
-    /// Like [`ExportObject::attributes_now`], but also accepts attributes that were requested since the call `began`.
-    pub(crate) fn attributes_cached(&self, began: Instant) -> Option<Result<FileAttributes, SourceError>> {
-        let (volume, file) = (self.volume(), &*self.file);
-        volume.attributes_now(file).or_else(|| volume.cached_attributes(file, MaxAge::Since(began)))
-    }
-
-    /// A user's cached access rights, with the attributes if those are cached too.
-    pub(crate) fn rights_now(&self, user: &Credentials) -> Option<Result<Box<AccessAndAttributes>, SourceError>> {
-        Some(self.volume().look_now(user, &*self.file)?.map(Box::new))
-    }
-
-    /// Like [`ExportObject::attributes`], but also accepts attributes that were requested since the call `began`.
-    pub(crate) async fn attributes_in_call(&self, caller: &Caller, began: Instant) -> Result<FileAttributes, Status> {
-        match self.attributes_cached(began) {
-            Some(attrs) => Ok(attrs?),
-            None => Ok(self.volume().attributes(&self.credentials(caller), &self.file).await?),
-        }
+    /// The attributes for a step of another operation.
+    pub fn attributes(&self, caller: &Caller) -> impl Future<Output = Result<FileAttributes, Status>> {
+        self.attributes_for(caller, Use::Attributes.now())
     }
 
     /// Returns the space attributes of the object's file system.
@@ -161,76 +130,53 @@ impl ExportObject {
         Ok(self.volume().space(&self.credentials(caller), &self.file).await?)
     }
 
-    /// Returns the caller's access rights if that needs no waiting.
-    pub fn access_now(&self, caller: &Caller) -> Option<Result<AccessMask, SourceError>> {
-        self.volume().access_now(&self.credentials(caller), &*self.file)
+    /// Returns a user's access rights if that needs no waiting, with the attributes if those are at hand too.
+    pub(crate) fn access_now(
+        &self,
+        user: &Credentials,
+        call: Call,
+    ) -> Option<Result<AccessAndAttributes, SourceError>> {
+        self.volume().access_now(user, &*self.file, call)
     }
 
     /// Returns the caller's access rights.
-    pub async fn access(&self, caller: &Caller) -> Result<AccessMask, Status> {
+    pub(crate) async fn access_for(&self, caller: &Caller, call: Call) -> Result<AccessMask, Status> {
         let user = self.credentials(caller);
-        match self.volume().access_now(&user, &*self.file) {
-            Some(mask) => Ok(mask?),
-            None => Ok(self.volume().access(&user, &self.file).await?),
-        }
-    }
-
-    /// Like [`ExportObject::access`], for a READ or WRITE. The rights need only be as fresh as the data of an open file.
-    pub(crate) async fn data_access(&self, caller: &Caller) -> Result<AccessMask, Status> {
-        match self.volume().as_cache().and_then(|cache| cache.data_access_now(&self.credentials(caller), &*self.file)) {
-            Some(mask) => Ok(mask),
-            None => self.access(caller).await,
-        }
-    }
-
-    /// Like [`ExportObject::access`], but a refusal of write access never comes from a cache.
-    pub(crate) async fn access_to_write(&self, caller: &Caller) -> Result<AccessMask, Status> {
-        match self.access_now(caller) {
-            Some(Ok(mask)) if mask.write => Ok(mask),
-            _ => Ok(self.volume().access_to_write(&self.credentials(caller), &self.file).await?),
-        }
-    }
-
-    /// Like [`ExportObject::access`], but also accepts rights that were requested since the call `began`.
-    pub(crate) async fn access_in_call(&self, caller: &Caller, began: Instant) -> Result<AccessMask, Status> {
-        match self.volume().access_since(&self.credentials(caller), &*self.file, began) {
-            Some(mask) => Ok(mask?),
-            None => self.access(caller).await,
+        match self.access_now(&user, call) {
+            Some(rights) => Ok(rights?.may),
+            None => Ok(self.volume().access(&user, &self.file, call).await?),
         }
     }
 
     /// Looks up a name in this directory if that needs no waiting.
-    pub fn lookup_now(&self, caller: &Caller, name: &[u8]) -> Option<Result<Arc<dyn Object>, SourceError>> {
+    pub(crate) fn lookup_now(&self, user: &Credentials, name: &[u8], call: Call) -> Option<Result<Found, SourceError>> {
         if self.is_hidden(name) {
             return Some(Err(SourceError::Errno(libc::ENOENT)));
         }
-        let found = self.volume().lookup_now(&self.credentials(caller), &*self.file, name)?;
-        Some(found.inspect(|file| self.note_name((file.handle_bytes(), file.kind()), name)))
+        let found = self.volume().lookup_now(user, &*self.file, name, call)?;
+        Some(found.inspect(|it| self.note_name((it.object.handle_bytes(), it.object.kind()), name)))
     }
 
     /// Looks up a name in this directory.
-    pub async fn lookup(&self, caller: &Caller, name: &[u8]) -> Result<Arc<dyn Object>, SourceError> {
-        match self.lookup_now(caller, name) {
+    pub(crate) async fn lookup_for(&self, caller: &Caller, name: &[u8], call: Call) -> Result<Found, SourceError> {
+        let user = self.credentials(caller);
+        match self.lookup_now(&user, name, call) {
             Some(found) => found,
             None => {
-                let found = self.volume().lookup(&self.credentials(caller), &self.file, name).await;
-                found.inspect(|file| self.note_name((file.handle_bytes(), file.kind()), name))
+                let found = self.volume().lookup(&user, &self.file, name, call).await;
+                found.inspect(|it| self.note_name((it.object.handle_bytes(), it.object.kind()), name))
             }
         }
     }
 
-    /// The object's cache, if calls that may be opens ask the source.
-    pub(crate) fn checking_cache(&self) -> Option<&dyn CachingVolume> {
-        self.volume().as_cache().filter(|cache| cache.checks_opens())
+    /// Looks up a name for a step of another operation.
+    pub async fn lookup(&self, caller: &Caller, name: &[u8]) -> Result<Arc<dyn Object>, SourceError> {
+        Ok(self.lookup_for(caller, name, Use::Attributes.now()).await?.object)
     }
 
-    /// As [`ExportObject::lookup`], for a client's LOOKUP, which may be an open.
-    pub(super) async fn lookup_for_client(&self, caller: &Caller, name: &[u8]) -> Result<Arc<dyn Object>, SourceError> {
-        let Some(cache) = self.checking_cache().filter(|_| !self.is_hidden(name)) else {
-            return self.lookup(caller, name).await;
-        };
-        let found = cache.lookup_for_client(&self.credentials(caller), &self.file, name).await;
-        found.inspect(|file| self.note_name((file.handle_bytes(), file.kind()), name))
+    /// The object's cache, if its policy has checks.
+    pub(crate) fn checking_cache(&self) -> Option<&dyn CachingVolume> {
+        self.volume().as_cache().filter(|cache| cache.checks_opens())
     }
 
     /// Looks up a name in this directory whatever its permissions are.
@@ -253,7 +199,7 @@ impl ExportObject {
         }
         let user = self.credentials(caller);
         let is_stale = async |object: &Arc<dyn Object>| {
-            let result = tokio::time::timeout(TIMEOUT, self.volume().attributes_at_source(&user, object)).await;
+            let result = tokio::time::timeout(TIMEOUT, self.volume().attributes(&user, object, Use::Exact.now())).await;
             matches!(result, Ok(Err(SourceError::Stale | SourceError::BadHandle)))
         };
         if !is_stale(&self.file).await {
@@ -266,29 +212,6 @@ impl ExportObject {
         Err(Status::Stale)
     }
 
-    /// Like [`ExportObject::lookup_to_open`], if that needs no waiting.
-    pub fn lookup_to_open_now(&self, user: &Credentials, name: &[u8]) -> Option<Result<Found, SourceError>> {
-        if self.is_hidden(name) {
-            return None;
-        }
-        let found = self.volume().lookup_to_open_now(user, &*self.file, name)?;
-        Some(found.inspect(|(file, _)| self.note_name((file.handle_bytes(), file.kind()), name)))
-    }
-
-    /// Looks up a name that is about to be opened. Also returns the directory's change attribute.
-    pub async fn lookup_to_open(&self, caller: &Caller, name: &[u8]) -> Result<Found, SourceError> {
-        if self.is_hidden(name) {
-            return Err(SourceError::Errno(libc::ENOENT));
-        }
-        let found = self.volume().lookup_to_open(&self.credentials(caller), &self.file, name).await;
-        found.inspect(|(file, _)| self.note_name((file.handle_bytes(), file.kind()), name))
-    }
-
-    /// Revalidates the object as the policy requires before it is opened by filehandle.
-    pub async fn refresh_to_open(&self, caller: &Caller) -> Result<(), Status> {
-        Ok(self.volume().refresh_to_open(&self.credentials(caller), &self.file).await?)
-    }
-
     pub(crate) fn is_source_down(&self) -> bool {
         self.volume().as_cache().is_some_and(|cache| cache.is_source_down())
     }
@@ -296,15 +219,6 @@ impl ExportObject {
     /// Whether the policy lets this user's client use the object without calls.
     pub(crate) fn may_delegate(&self, user: &Credentials) -> bool {
         self.volume().as_cache().is_none_or(|cache| cache.may_delegate(user, &*self.file))
-    }
-
-    /// As [`ExportObject::lookup_to_open`], for writing.
-    pub(crate) async fn lookup_to_write(&self, caller: &Caller, name: &[u8]) -> Result<Found, SourceError> {
-        if self.is_hidden(name) {
-            return Err(SourceError::Errno(libc::ENOENT));
-        }
-        let found = self.volume().lookup_to_write(&self.credentials(caller), &self.file, name).await;
-        found.inspect(|(file, _)| self.note_name((file.handle_bytes(), file.kind()), name))
     }
 
     /// Whether the caller owns the object, and may therefore use it whatever its mode is now.
@@ -322,19 +236,19 @@ impl ExportObject {
     }
 
     /// Like [`ExportObject::read`], if that needs no waiting. Permission MUST have been checked.
-    pub fn read_now(&self, offset: u64, count: usize) -> Option<Result<(Bytes, bool), SourceError>> {
+    pub fn read_now(&self, offset: u64, count: usize, call: Call) -> Option<Result<(Bytes, bool), SourceError>> {
         // No file has a byte there. Volumes clamp a range that only ends beyond it.
         if offset >= i64::MAX.cast_unsigned() {
             return Some(Ok((Bytes::new(), true)));
         }
-        self.volume().read_now(&*self.file, offset, count)
+        self.volume().read_now(&*self.file, offset, count, call)
     }
 
     /// Returns data, and whether it reaches the end of the file. Permission MUST have been checked.
-    pub async fn read(&self, caller: &Caller, offset: u64, count: usize) -> Result<(Bytes, bool), Status> {
-        match self.read_now(offset, count) {
+    pub async fn read(&self, caller: &Caller, offset: u64, count: usize, call: Call) -> Result<(Bytes, bool), Status> {
+        match self.read_now(offset, count, call) {
             Some(read) => Ok(read?),
-            None => Ok(self.volume().read(&self.credentials(caller), &self.file, offset, count).await?),
+            None => Ok(self.volume().read(&self.credentials(caller), &self.file, offset, count, call).await?),
         }
     }
 
@@ -413,22 +327,10 @@ impl ExportObject {
         caller: &Caller,
         cookie: u64,
         limits: ListLimits,
-        want_objects: bool,
+        lister: Option<Lister>,
         sink: EntrySink<'_>,
     ) -> Result<bool, Status> {
-        self.list(caller, (cookie, limits), if want_objects { Detail::Objects } else { Detail::Names }, sink).await
-    }
-
-    /// As [`ExportObject::read_directory`].
-    pub(crate) async fn list(
-        &self,
-        caller: &Caller,
-        (cookie, limits): (u64, ListLimits),
-        detail: Detail,
-        sink: EntrySink<'_>,
-    ) -> Result<bool, Status> {
-        let want_objects = detail != Detail::Names;
-        let notes_names = want_objects && self.is_page_due(cookie, limits);
+        let notes_names = lister.is_some() && self.is_page_due(cookie, limits);
         let mut filtered = |entry: DirectoryEntry<Arc<dyn Object>>| {
             if self.is_hidden(&entry.name) {
                 return ControlFlow::Continue(());
@@ -445,13 +347,7 @@ impl ExportObject {
         };
         // Filter only where it is needed, because entries are large and each sink copies them.
         let sink: EntrySink<'_> = if self.file.is_root() || notes_names { &mut filtered } else { sink };
-        let user = self.credentials(caller);
-        Ok(match (self.volume().as_cache(), detail) {
-            (Some(cache), Detail::Stateless(by)) => {
-                cache.list_statelessly(&user, &self.file, by, (cookie, limits), sink).await?
-            }
-            _ => self.volume().read_directory(&user, &self.file, cookie, limits, want_objects, sink).await?,
-        })
+        Ok(self.volume().read_directory(&self.credentials(caller), &self.file, cookie, limits, lister, sink).await?)
     }
 
     fn at(&self, offset: u64) -> FileAt<'_> {
@@ -486,13 +382,13 @@ impl ExportObject {
     }
 
     /// The value of an extended attribute.
-    pub async fn xattr_get(&self, caller: &Caller, name: &[u8]) -> Result<Bytes, Status> {
-        Ok(self.volume().xattr_get(&self.credentials(caller), &self.file, name).await?)
+    pub async fn xattr_get(&self, caller: &Caller, name: &[u8], call: Call) -> Result<Bytes, Status> {
+        Ok(self.volume().xattr_get(&self.credentials(caller), &self.file, name, call).await?)
     }
 
     /// Names of extended attributes.
-    pub async fn xattr_list(&self, caller: &Caller) -> Result<Vec<Bytes>, Status> {
-        Ok(self.volume().xattr_list(&self.credentials(caller), &self.file).await?)
+    pub async fn xattr_list(&self, caller: &Caller, call: Call) -> Result<Vec<Bytes>, Status> {
+        Ok(self.volume().xattr_list(&self.credentials(caller), &self.file, call).await?)
     }
 
     /// Sets an extended attribute.
@@ -524,14 +420,15 @@ pub(super) async fn lookup_unsquashed(
 ) -> Result<Arc<dyn Object>, SourceError> {
     let mut user = Credentials::root();
     for is_last in [false, true] {
-        let found = match volume.lookup_now(&user, &**dir, name) {
+        let call = Use::Attributes.now();
+        let found = match volume.lookup_now(&user, &**dir, name, call) {
             Some(found) => found,
-            None => volume.lookup(&user, dir, name).await,
+            None => volume.lookup(&user, dir, name, call).await,
         };
         if is_last || !matches!(found, Err(SourceError::Errno(libc::EACCES))) {
-            return found;
+            return Ok(found?.object);
         }
-        let attributes = volume.attributes(&user, dir).await?;
+        let attributes = volume.attributes(&user, dir, call).await?;
         (user.uid, user.gid) = (attributes.uid, attributes.gid);
     }
     Err(SourceError::Errno(libc::EACCES))

@@ -354,6 +354,7 @@ impl Execution<'_> {
             {
                 self.cx.observe(Subject::of_operation(op));
             }
+            self.cx.is_accompanying |= number == OpNumber::GetAttr && self.is_next_on_open();
             let proceed = match &decoded {
                 Err(_) => return self.end(&OpReply::failed(number, Status::BadXdr)),
                 Ok(Op::Sequence(args)) if first => match self.sequence_now(args) {
@@ -414,6 +415,7 @@ impl Execution<'_> {
     fn add(&mut self, reply: &OpReply) -> bool {
         let number = reply.number();
         let status = self.append_within_limit(reply);
+        self.cx.is_accompanying |= !is_trivial(number);
         let is_timed = self.has_waited || self.cx.last || status != Status::Ok || !is_trivial(number);
         let elapsed = if is_timed { self.watch.lap() } else { std::time::Duration::ZERO };
         self.cx.server.metrics.operation(number, status, elapsed, || self.cx.origin());
@@ -531,6 +533,13 @@ impl Execution<'_> {
             return self.add(&OpReply::failed(OpNumber::LayoutGet, Status::LayoutUnavailable));
         }
         if status == reply.status() { self.add(reply) } else { self.add(&OpReply::failed(number, status)) }
+    }
+
+    /// Whether the next operation uses or ends an open. Clients put a GETATTR before those unasked.
+    fn is_next_on_open(&self) -> bool {
+        use OpNumber::{Close, DelegReturn, OpenDowngrade, Read, ReadPlus, Write};
+        let next = self.reader.rest_slice().first_chunk().and_then(|it| OpNumber::from_number(u32::from_be_bytes(*it)));
+        !self.cx.last && matches!(next, Some(Close | DelegReturn | OpenDowngrade | Read | ReadPlus | Write))
     }
 
     fn next_op(&self) -> Option<Op> {

@@ -7,7 +7,7 @@ use forebay_proto::{
 };
 use forebay_vfs::{
     FileAttributes, SourceError, Time,
-    volume::{MaxAge, caching::Stateless},
+    volume::{Use, caching::Stateless},
 };
 
 use super::convert;
@@ -60,7 +60,7 @@ pub async fn attributes_of(cx: &Context<'_>, node: &Node) -> Result<Fattr, Statu
     let attrs = match node {
         Node::Pseudo(directory) => attributes::of_pseudo(namespace, directory, &convert::FATTR, lease)?,
         Node::File(file) => {
-            let source = file.attributes_in_call(cx.caller, cx.began).await?;
+            let source = file.attributes_for(cx.caller, cx.call(Use::Attributes)).await?;
             attributes::of_file(namespace, file, (&source, None), &convert::FATTR_OF_OBJECT, lease)?
         }
     };
@@ -95,7 +95,8 @@ pub(super) fn revalidated(cx: &Context<'_>, attributes: Fattr) -> Fattr {
 
 /// Returns optional post-operation attributes, if that needs no waiting and would not end a provisional ctime.
 pub fn cached_attributes(cx: &Context<'_>, node: &Node) -> Option<Fattr> {
-    converted(cx, node, |file| file.attributes_cached(cx.began)).filter(|it| provisional_ctime(cx, it).is_none())
+    converted(cx, node, |file| file.attributes_now(cx.call(Use::Attributes)))
+        .filter(|it| provisional_ctime(cx, it).is_none())
 }
 
 /// As [`cached_attributes`], for a directory that was listed after `cookie`.
@@ -115,7 +116,7 @@ fn wire(time: Time) -> nfs3::NfsTime {
 
 /// As [`cached_attributes`], for a READ. They describe its data, and are as fresh.
 pub(super) fn data_attributes(cx: &Context<'_>, node: &Node) -> Option<Fattr> {
-    converted(cx, node, |file| file.data_attributes_now().or_else(|| file.attributes_cached(cx.began)))
+    converted(cx, node, |file| file.attributes_now(cx.call(Use::Data)))
 }
 
 fn converted(
@@ -147,7 +148,7 @@ pub(super) struct Before {
 
 fn last_attributes(node: &Node) -> Option<FileAttributes> {
     let Node::File(node) = node else { return None };
-    node.volume().cached_attributes(&*node.file, MaxAge::Unlimited)?.ok()
+    node.volume().last_attributes(&*node.file)
 }
 
 impl Before {

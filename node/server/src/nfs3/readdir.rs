@@ -128,7 +128,7 @@ async fn names(cx: &Context<'_>, node: &Node, args: &ReadDirArgs) -> Result<Page
         entries.push(Entry { fileid: entry.fileid.max(UNKNOWN_FILEID), name, cookie: entry.cookie });
         ControlFlow::Continue(())
     };
-    let eof = directory.read_directory(cx.caller, cookie, limits, false, &mut sink).await?;
+    let eof = directory.read_directory(cx.caller, cookie, limits, None, &mut sink).await?;
     if entries.is_empty() && !eof {
         return Err(Status::TooSmall);
     }

@@ -37,6 +37,7 @@ pub async fn getattr(cx: &mut Context<'_>, file: &FileHandle) -> Outcome<Fattr, 
         let node = resolve_for(cx, file, Demand::Open).await?;
         if let Node::File(file) = &node {
             ops::stateless::open_by_getattr(cx, file, ops::stateless::nfs3_sender(cx)).await?;
+            ops::visits::on_ask(cx, file);
         }
         revalidated_attributes(cx, &node).await
     };
@@ -102,7 +103,7 @@ pub async fn access(cx: &mut Context<'_>, args: &AccessArgs) -> Outcome<AccessOk
     let node = resolve(cx, &args.file).await.map_err(|status| failed(status, None))?;
     if let Node::File(file) = &node {
         // The rights decide how fresh the attributes must be, and one call to the source returns both.
-        file.access(cx.caller).await.map_err(|status| failed(status, None))?;
+        file.access_for(cx.caller, ops::visits::inquiry(cx, file)).await.map_err(|status| failed(status, None))?;
         // Another cache takes these attributes for an open's check.
         if ops::stateless::nfs3_sender(cx) == Stateless::Cache {
             Box::pin(ops::stateless::open_by_getattr(cx, file, Stateless::Cache))
@@ -111,6 +112,7 @@ pub async fn access(cx: &mut Context<'_>, args: &AccessArgs) -> Outcome<AccessOk
         }
     }
     revalidate(cx, &node).await.map_err(|status| failed(status, None))?;
+    cx.is_accompanying = true;
     // Both versions use the same bits. Mask out those that NFSv3 lacks.
     let access = args.access & 0x3f;
     let rights = ops::access::run(cx, &four::access::AccessArgs { access }).await;
@@ -136,6 +138,7 @@ async fn read_as_data_server(cx: &Context<'_>, node: ExportObject, args: &ReadAr
     // The layout told the client to read as the file's owner, who may be root, so do not squash.
     let options = ExportOptions { squash: Squash::None, ..node.export.options.clone() };
     let node = ExportObject { export: Arc::new(node.export.with_options(options)), ..node };
+    ops::visits::on_read_by_layout(cx, &node);
     let request = four::read::ReadArgs { stateid: Stateid::ANONYMOUS, offset: args.offset, count: args.count };
     let ops::read::ReadData { data, eof } = ops::read::read_authorized(cx, ops::regular(&node)?, &request).await?;
     cx.server.metrics.straight_bytes.increment(data.len() as u64);

@@ -6,7 +6,7 @@ use forebay_proto::nfs4::{
 };
 use forebay_vfs::{AccessMask, FileKind};
 
-use super::{Context, FastResult};
+use super::{Context, FastResult, visits};
 use crate::files::{ExportObject, Node};
 
 const BASE: u32 = access::READ | access::LOOKUP | access::MODIFY | access::EXTEND | access::DELETE | access::EXECUTE;
@@ -16,7 +16,8 @@ pub(crate) fn run_now(cx: &mut Context<'_>, args: &AccessArgs) -> FastResult<Acc
     cx.opens_nothing = true;
     let cached = cx.cached_access.take();
     let (Ok(requested), Ok(Node::File(node))) = (requested_bits(cx, args), cx.current()) else { return None };
-    let rights = match cached.map(Ok).or_else(|| node.rights_now(&cx.credentials(node)))? {
+    let look = || Some(node.access_now(&cx.credentials(node), visits::inquiry(cx, node))?.map(Box::new));
+    let rights = match cached.map(Ok).or_else(look)? {
         Ok(rights) => rights,
         Err(error) => return Some(Err(error.into())),
     };
@@ -29,7 +30,9 @@ pub async fn run(cx: &Context<'_>, args: &AccessArgs) -> Result<AccessOk, Status
     let requested = requested_bits(cx, args)?;
     match cx.current()? {
         Node::Pseudo(_) => Ok(AccessOk { supported: requested, access: (access::READ | access::LOOKUP) & args.access }),
-        Node::File(node) => Ok(build_reply(requested, node, node.access_in_call(cx.caller, cx.began).await?)),
+        Node::File(node) => {
+            Ok(build_reply(requested, node, node.access_for(cx.caller, visits::inquiry(cx, node)).await?))
+        }
     }
 }
 

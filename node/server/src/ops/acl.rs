@@ -6,14 +6,15 @@ use forebay_proto::nfs4::{
 use forebay_vfs::{
     FileKind,
     acl::{Acl, AclModel, PosixAcls, translate},
+    volume::Use,
 };
 
-use super::{Context, break_delegation, sync_mutated};
+use super::{Context, break_delegation, sync_mutated, visits};
 use crate::files::ExportObject;
 
 async fn stored(cx: &Context<'_>, node: &ExportObject) -> Result<Acl, Status> {
     node.volume().determine_acl_model().await?.ok_or(Status::NotSupp)?;
-    Ok(node.volume().acl(&cx.credentials(node), &node.file).await?)
+    Ok(node.volume().acl(&cx.credentials(node), &node.file, visits::inquiry(cx, node)).await?)
 }
 
 async fn store(cx: &Context<'_>, node: &ExportObject, acl: &Acl) -> Result<(), Status> {
@@ -90,7 +91,7 @@ pub(crate) async fn update_posix(
     };
     node.volume().determine_acl_model().await?.ok_or(Status::NotSupp)?;
     // An update of a cached ACL would undo another machine's change.
-    let acl = match node.volume().acl_at_source(&cx.credentials(node), &node.file).await? {
+    let acl = match node.volume().acl(&cx.credentials(node), &node.file, cx.call(Use::Exact)).await? {
         Acl::Posix(current) => Acl::Posix(checked(current)?),
         Acl::Nfs4(current) => {
             let displayed = translate::to_displayed_posix(&current, is_directory(node));

@@ -12,7 +12,10 @@ use forebay_proto::{
     nfs4::{Stateid, Status},
     rpc::{self, AuthFlavor},
 };
-use forebay_vfs::{Credentials, volume::AccessAndAttributes};
+use forebay_vfs::{
+    Credentials,
+    volume::{AccessAndAttributes, Call, Use},
+};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Peer, directory_of};
@@ -69,6 +72,8 @@ pub struct Context<'a> {
     pub(crate) cached_access: Option<Box<AccessAndAttributes>>,
     /// A GETATTR of the current object is no open, since it follows an ACCESS or describes data that is read next.
     pub(crate) opens_nothing: bool,
+    /// Another operation uses the current object, so its attributes and permissions are not the subject of the call.
+    pub(crate) is_accompanying: bool,
     /// The objects of the later GETATTRs of another Forebay have been checked.
     pub(crate) has_checked_ahead: bool,
     /// The file whose delegation this COMPOUND has returned, and the change attribute of the grant.
@@ -106,6 +111,7 @@ impl<'a> Context<'a> {
             is_encoding: false,
             cached_access: None,
             opens_nothing: false,
+            is_accompanying: false,
             has_checked_ahead: false,
             returned_delegation: std::sync::OnceLock::new(),
             term: server.mutations.lease.term(),
@@ -118,6 +124,12 @@ impl<'a> Context<'a> {
             current_stateid,
             saved,
         }
+    }
+
+    /// The call, as a volume is told of it.
+    #[inline]
+    pub(crate) fn call(&self, purpose: Use) -> Call {
+        Call { began: self.began, purpose }
     }
 
     pub fn current(&self) -> Result<&Node, Status> {
@@ -159,7 +171,7 @@ impl<'a> Context<'a> {
     pub fn set_current(&mut self, node: Node) {
         self.is_too_weak = self.is_wrong_flavor(&node);
         self.current = Some(node);
-        self.opens_nothing = false;
+        (self.opens_nothing, self.is_accompanying) = (false, false);
         self.current_stateid = None;
     }
 

@@ -10,7 +10,7 @@ use forebay_proto::nfs4::{
         open::{NoDelegation, OpenArgs, OpenClaim, OpenDelegation, ReadDelegation},
     },
 };
-use forebay_vfs::{Credentials, FileAttributes, FileKind};
+use forebay_vfs::{Credentials, FileAttributes, FileKind, volume::Use};
 
 use super::{Context, recalls};
 use crate::{
@@ -40,8 +40,10 @@ fn check_allowed(cx: &Context<'_>, args: &OpenArgs, node: &ExportObject) -> Resu
 
 fn is_allowed(cx: &Context<'_>, node: &ExportObject) -> bool {
     // A holder locks without a call, so the source would not see its locks.
-    let may_only_read =
-        || node.export.options.read_only || matches!(node.access_now(cx.caller), Some(Ok(it)) if !it.write);
+    let may_only_read = || {
+        node.export.options.read_only
+            || matches!(node.access_now(&cx.credentials(node), cx.call(Use::Attributes)), Some(Ok(it)) if !it.may.write)
+    };
     let hides_locks = || {
         node.kind() == FileKind::Regular
             && cx.server.source_lock_policy(&node.export).is_some()
@@ -143,7 +145,7 @@ fn refuse(args: &OpenArgs, reason: NoDelegation) -> OpenDelegation {
 
 fn delegate(cx: &Context<'_>, args: &OpenArgs, node: &ExportObject, user: &Credentials) -> OpenDelegation {
     let is_reclaimed = matches!(args.claim, OpenClaim::Previous(_));
-    let granted = match node.attributes_cached(cx.began) {
+    let granted = match node.attributes_now(cx.call(Use::Attributes)) {
         Some(Ok(attrs)) if is_reclaimed || !cx.server.in_grace() => grant(cx, node, user, attrs.change),
         // The attributes are not cached, or other clients may still reclaim the file.
         _ => Err(NoDelegation::Resource(false)),

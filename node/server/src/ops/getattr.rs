@@ -9,12 +9,12 @@ use forebay_proto::nfs4::{
 
 use forebay_vfs::{
     FileAttributes, FileKind,
-    volume::{MaxAge, caching::Stateless},
+    volume::{Call, Use, caching::Stateless},
 };
 
 use futures_util::future::join_all;
 
-use super::{Context, FastResult, acl, delegations, stateless};
+use super::{Context, FastResult, acl, delegations, stateless, visits};
 use crate::files::{ExportObject, Node, attributes, fast_attributes};
 
 /// Rejects write-only attributes, and masks out unsupported ones.
@@ -51,6 +51,9 @@ pub async fn run(cx: &Context<'_>, args: &GetAttrArgs) -> Result<Fattr, Status> 
         None => {}
     }
     let mut fattr = encode(cx, &mask).await?;
+    if let Some(node) = cx.file().ok().filter(|node| call(cx, node, &mask).purpose == Use::Ask) {
+        visits::on_ask(cx, node);
+    }
     if let (true, Ok(node)) = (args.attributes.has_number(ACL), cx.file()) {
         match Box::pin(acl::get_nfs4(cx, node)).await {
             Ok(entries) => fattr = fattr.with(ACL, &AclEntries::new(entries).ok_or(Status::RepTooBig)?)?,
@@ -91,16 +94,24 @@ pub(crate) async fn prepare_for_cache(cx: &mut Context<'_>, later: impl Iterator
     }
 }
 
-/// The current object, if this GETATTR may open it and the call has not validated it. Clients open directories so, and
-/// another Forebay validates all its clients' opens so.
+/// The current file, if another Forebay validates an open with this GETATTR and the call has not validated it.
 fn opened<'a>(cx: &'a Context<'_>, mask: &Bitmap) -> Option<&'a ExportObject> {
-    let node = cx.file().ok()?;
-    let may_open = match node.kind() {
-        FileKind::Regular => mask.has(KNOWS_REMOVED) && !node.volume().is_local(),
-        FileKind::Directory => mask.has(Attr::Change) && !cx.opens_nothing && node.checking_cache().is_some(),
-        _ => false,
+    let node = cx.file().ok().filter(|node| mask.has(KNOWS_REMOVED) && node.kind() == FileKind::Regular)?;
+    node.attributes_now(cx.call(Use::Exact)).is_none().then_some(node)
+}
+
+/// What the attributes in `mask` are needed for.
+#[inline]
+fn call(cx: &Context<'_>, node: &ExportObject, mask: &Bitmap) -> Call {
+    use Attr::{Change, Mode, NumLinks, Owner, OwnerGroup, Size, SpaceUsed, TimeAccess, TimeMetadata, TimeModify};
+    const CHANGING: Bitmap =
+        Bitmap::of(&[Change, Size, Mode, NumLinks, Owner, OwnerGroup, SpaceUsed, TimeAccess, TimeMetadata, TimeModify]);
+    let is_subject = match node.kind() {
+        FileKind::Directory => !cx.opens_nothing,
+        FileKind::Regular if mask.has(KNOWS_REMOVED) => false,
+        _ => !cx.is_accompanying,
     };
-    (may_open && node.volume().cached_attributes(&*node.file, MaxAge::Since(cx.began)).is_none()).then_some(node)
+    cx.call(if is_subject && !mask.intersection(&CHANGING).is_empty() { Use::Ask } else { Use::Attributes })
 }
 
 /// The fast path, for frequently requested attributes that are cached.
@@ -111,7 +122,7 @@ fn encode_now(cx: &Context<'_>, mask: &Bitmap) -> FastResult<Fattr> {
     }
     let attrs = match cx.cached_access.as_ref().and_then(|cached| cached.attributes.clone()) {
         Some(attrs) => attrs,
-        None => match file.attributes_cached(cx.began)? {
+        None => match file.attributes_now(call(cx, file, mask))? {
             Ok(attrs) => attrs,
             Err(error) => return Some(Err(error.into())),
         },
@@ -130,7 +141,7 @@ pub(super) async fn encode(cx: &Context<'_>, mask: &Bitmap) -> Result<Fattr, Sta
     let mut attrs = match cx.current()? {
         Node::Pseudo(directory) => attributes::of_pseudo(namespace, directory, mask, lease)?,
         Node::File(file) => {
-            let attrs = for_caller(cx, file, file.attributes_in_call(cx.caller, cx.began).await?);
+            let attrs = for_caller(cx, file, file.attributes_for(cx.caller, call(cx, file, mask)).await?);
             if fast_attributes::supports(mask) {
                 return fast_attributes::of_file(namespace, file, &attrs, mask);
             }

@@ -3,10 +3,13 @@
 //! The lock itself revalidates nothing. Each object is revalidated at its next use, as a Linux client does with the locked
 //! file.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use forebay_proto::nfs4::Status;
-use forebay_vfs::{SourceError, volume::caching::CachingVolume};
+use forebay_vfs::{
+    SourceError,
+    volume::{Call, Use, caching::CachingVolume},
+};
 
 use super::Context;
 use crate::files::ExportObject;
@@ -19,11 +22,13 @@ pub(super) async fn advance(cx: &Context<'_>, node: &ExportObject) {
     }
 }
 
-/// The current object's cache and the caller's horizon, if the object predates that.
-fn overdue<'a>(cx: &'a Context<'_>) -> Option<(&'a dyn CachingVolume, Instant)> {
+/// The current object's cache, if the object predates the caller's horizon.
+fn overdue<'a>(cx: &'a Context<'_>) -> Option<&'a dyn CachingVolume> {
     let node = cx.file().ok()?;
     let horizon = cx.with_traffic(|traffic| traffic.horizons.of(node.export.id())).max(cx.peer.inherited_horizon())?;
-    node.volume().as_cache().filter(|cache| cache.predates(&*node.file, horizon)).map(|cache| (cache, horizon))
+    let call = Call { began: horizon + Duration::from_nanos(1), purpose: Use::Exact };
+    let cache = node.volume().as_cache().filter(|cache| cache.lock_policy().has_horizons)?;
+    node.attributes_now(call).is_none().then_some(cache)
 }
 
 /// Whether the current object must be [revalidated](revalidate) for the caller.
@@ -39,14 +44,14 @@ pub(super) fn is_checked(cx: &Context<'_>) -> bool {
 
 /// Errors other than an outage are left to the operation.
 pub(super) async fn revalidate(cx: &Context<'_>) -> Result<(), Status> {
-    let (Some((cache, horizon)), Ok(node)) = (overdue(cx), cx.file()) else { return Ok(()) };
+    let (Some(cache), Ok(node)) = (overdue(cx), cx.file()) else { return Ok(()) };
     let has_locks =
         || cx.server.plane.read(|state| cx.holder_ids(state).into_iter().any(|id| state.locks.excludes_any(id)));
     let may_be_stale = || cache.lock_policy().serves_stale && !has_locks();
     if cache.is_source_down() && may_be_stale() {
         return Ok(());
     }
-    match cache.revalidate_after(&cx.credentials(node), &node.file, horizon).await {
+    match node.volume().attributes(&cx.credentials(node), &node.file, Use::Exact.now()).await {
         Err(SourceError::Unavailable) if !may_be_stale() => Err(Status::Delay),
         _ => Ok(()),
     }

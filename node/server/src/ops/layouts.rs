@@ -94,7 +94,9 @@ async fn layout(cx: &Context<'_>, args: &LayoutGetArgs) -> Result<LayoutGetOk, S
     }
     // Data servers read as the file's owner, whom the source may squash or refuse.
     let owner = Credentials::new(attrs.uid, attrs.gid, []);
-    if attrs.uid == forebay_vfs::UNKNOWN_ID || !node.volume().access(&owner, &node.file).await?.read {
+    if attrs.uid == forebay_vfs::UNKNOWN_ID
+        || !node.volume().access(&owner, &node.file, cx.call(forebay_vfs::volume::Use::Attributes)).await?.read
+    {
         return Err(Status::LayoutUnavailable);
     }
     // A client that cannot reach the nodes would wait a minute for each mirror, so there is only one.

@@ -2,8 +2,8 @@
 
 use forebay_proto::nfs4::{Status, ops::lookup::LookupArgs};
 
-use super::{Context, FastResult};
-use crate::files::{names, namespace::Authority};
+use super::{Context, FastResult, visits};
+use crate::files::{Node, names, namespace::Authority};
 
 pub(crate) fn run_now(cx: &mut Context<'_>, args: &LookupArgs) -> FastResult<()> {
     let found = match names::validate(&args.name).and_then(|name| Ok((name, cx.directory()?))) {
@@ -17,6 +17,9 @@ pub async fn run(cx: &mut Context<'_>, args: &LookupArgs) -> Result<(), Status> 
     let name = names::validate(&args.name)?;
     let node = cx.directory()?;
     let found = cx.server.namespace.lookup_with(Authority::Client, node, name, cx.caller).await?;
+    if let Node::File(found) = &found {
+        visits::on_ask(cx, found);
+    }
     cx.set_current(found);
     Ok(())
 }

@@ -50,6 +50,7 @@ pub(crate) mod source_locks;
 pub mod stateids;
 pub(crate) mod stateless;
 pub mod verify;
+pub(crate) mod visits;
 pub mod write;
 pub mod xattr;
 
@@ -60,7 +61,7 @@ mod unlink;
 pub use context::Context;
 pub(crate) use context::{OutOfLine, RESULT_OVERHEAD};
 use forebay_proto::nfs4::{Stateid, Status, open as share};
-use forebay_vfs::{FileKind, Time};
+use forebay_vfs::{FileKind, Time, volume::Use};
 pub use peer::{Peer, Retry};
 
 use crate::files::{ExportObject, Node};
@@ -173,7 +174,7 @@ pub(crate) async fn authorize_by_permission(cx: &Context<'_>, node: &ExportObjec
     if cache.is_some() && access != share::ACCESS_READ {
         return Ok(());
     }
-    let rights = node.data_access(cx.caller).await?;
+    let rights = node.access_for(cx.caller, cx.call(Use::Data)).await?;
     let is_allowed = if access == share::ACCESS_READ { rights.read || rights.execute } else { rights.write };
     if is_allowed {
         return Ok(());

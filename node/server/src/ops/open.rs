@@ -6,12 +6,16 @@ use forebay_proto::nfs4::{
     Attr, Attributes, Bitmap, ChangeInfo, Fattr, Stateid, Status, open,
     ops::open::{CreateHow, OpenArgs, OpenClaim, OpenDelegation, OpenHow, OpenOk},
 };
-use forebay_vfs::{AccessMask, Credentials, SetAttributes, SetTime, SourceError, Time};
+use forebay_vfs::{
+    AccessMask, Credentials, SetAttributes, SetTime, SourceError, Time,
+    volume::{self, Use},
+};
+use futures_util::future::OptionFuture;
 
 use super::{
     Context, EXPIRY_TRIES, FastResult, authorize, break_delegation, confirmation, delegations,
     exclusive::{self, Mark, set_times},
-    open_pin, recalls, regular, sync_mutated, wall_clock,
+    open_pin, recalls, regular, sync_mutated, visits, wall_clock,
 };
 use crate::{
     cluster_state::locks::Refusal,
@@ -54,13 +58,15 @@ pub(crate) fn run_now(cx: &mut Context<'_>, args: &OpenArgs) -> FastResult<OpenO
         return None;
     }
     let user = cx.credentials(directory);
-    let (file, change) = directory.lookup_to_open_now(&user, names::validate(name).ok()?)?.ok()?;
+    let call = cx.call(Use::Open);
+    let volume::Found { object: file, change } =
+        directory.lookup_now(&user, names::validate(name).ok()?, call)?.ok()?;
     let node = cx.server.namespace.cached_node(&directory.export, file)?;
     regular(&node).ok()?;
     if access & open::ACCESS_WRITE != 0 {
         node.export.writable().ok()?;
     }
-    let rights = node.rights_now(&user)?.ok()?;
+    let rights = node.access_now(&user, call)?.ok()?;
     if denied_access(rights.may, access).is_some() {
         return None;
     }
@@ -82,7 +88,7 @@ pub(crate) fn run_now(cx: &mut Context<'_>, args: &OpenArgs) -> FastResult<OpenO
     let delegation = delegations::offer_now(cx, args, &node, &user);
     // Reuse these attributes only without a delegation. With one, the client must get attributes from after the grant.
     if matches!(delegation, OpenDelegation::None | OpenDelegation::NoneExtended(_)) {
-        cx.cached_access = Some(rights);
+        cx.cached_access = Some(Box::new(rights));
     }
     Some(complete(cx, args, unchanged(node, change), stateid, delegation, user))
 }
@@ -91,7 +97,15 @@ pub async fn run(cx: &mut Context<'_>, args: OpenArgs) -> Result<OpenOk, Status>
     let (access, client) = validate(cx, &args)?;
     let reclaim = matches!(args.claim, OpenClaim::Previous(_));
     let opening = target(cx, &args).map(|target| cx.server.openings.begin(target));
-    let found = find(cx, &args).await?;
+    let writes = access & open::ACCESS_WRITE != 0;
+    // The source's OPEN travels beside the check if the file is known, and else after it. A check brings a small file's data.
+    let is_certain = |node: &&ExportObject| if writes { node.export.writable().is_ok() } else { !node.file.is_small() };
+    let known = cx.file().and_then(regular).ok().filter(|_| args.claim == OpenClaim::FileHandle).filter(is_certain);
+    let early = OptionFuture::from(
+        known.filter(|it| open_pin::is_due_first(it, writes)).map(|it| open_pin::open_first(cx, it, writes)),
+    );
+    let (found, early) = tokio::join!(find(cx, &args), early);
+    let found = found?;
     cx.observe_creation(found.created, found.truncate);
     let node = &found.node;
     if access & open::ACCESS_WRITE != 0 {
@@ -110,7 +124,12 @@ pub async fn run(cx: &mut Context<'_>, args: OpenArgs) -> Result<OpenOk, Status>
             check_access(cx, node, access).await?;
         }
     }
-    let writes = access & open::ACCESS_WRITE != 0;
+    let is_new_open = !found.created && matches!(args.claim, OpenClaim::Null(_) | OpenClaim::FileHandle);
+    let pin = match early {
+        Some(pin) => pin?,
+        None if is_new_open && open_pin::is_due_first(node, writes) => open_pin::open_first(cx, node, writes).await?,
+        None => None,
+    };
     let mut _guard = None;
     if found.truncate && !writes {
         // Truncation is a write, which the open's access mode does not cover.
@@ -122,7 +141,7 @@ pub async fn run(cx: &mut Context<'_>, args: OpenArgs) -> Result<OpenOk, Status>
             Status::ShareDenied if reclaim => Status::ReclaimConflict,
             status => status,
         })?;
-    if let Some(pin) = opening.and_then(|opening| opening.finish(node.key())) {
+    for pin in opening.and_then(|opening| opening.finish(node.key())).into_iter().chain(pin) {
         open_pin::share(cx.server, node.key(), &pin);
     }
     if found.truncate {
@@ -189,6 +208,10 @@ fn complete(
         let key = found.node.key();
         cx.server.files.of(key).set_confirmation(key, client, &stateid, confirmation);
     }
+    visits::on_open(cx, &found.node, || {
+        let key = found.node.key();
+        stateid.seqid == 1 && client.is_some_and(|client| cx.server.files.of(key).is_last_open(key, client, &stateid))
+    });
     open_pin::on_open_by(cx.server, &found.node, (client, user), args.share_access);
     let (change, attributes_set) = (found.change, found.attributes_set);
     let replacement = delegations::replace_open(cx, args, &found.node, &delegation, &stateid);
@@ -289,10 +312,8 @@ fn denied_access(rights: AccessMask, access: ShareBits) -> Option<Access> {
 }
 
 async fn check_access(cx: &Context<'_>, node: &ExportObject, access: ShareBits) -> Result<(), Status> {
-    let rights = match access & open::ACCESS_WRITE {
-        0 => node.access_in_call(cx.caller, cx.began).await?,
-        _ => node.access_to_write(cx.caller).await?,
-    };
+    let purpose = if access & open::ACCESS_WRITE == 0 { Use::Open } else { Use::OpenToWrite };
+    let rights = node.access_for(cx.caller, cx.call(purpose)).await?;
     match denied_access(rights, access) {
         None => Ok(()),
         Some(Access::Read) => Err(Status::Access),
@@ -315,10 +336,14 @@ async fn find(cx: &Context<'_>, args: &OpenArgs) -> Result<Found, Status> {
                 return Err(Status::Inval);
             }
             let node = regular(cx.file()?)?.clone();
-            if writes && args.claim == OpenClaim::FileHandle {
-                node.volume().refresh_to_write(&cx.credentials(&node), &node.file).await?;
-            } else {
-                node.refresh_to_open(cx.caller).await?;
+            let purpose = match args.claim {
+                OpenClaim::FileHandle if writes => Use::OpenToWrite,
+                OpenClaim::FileHandle => Use::Open,
+                // The file was open all along, so the source has nothing to recall.
+                _ => Use::Ask,
+            };
+            if !node.volume().is_local() {
+                node.volume().attributes(&cx.credentials(&node), &node.file, purpose.now()).await?;
             }
             // The client used a name that no longer resolves to this file. STALE makes it look the name up again.
             if args.claim == OpenClaim::FileHandle && !node.file.has_names() {
@@ -349,11 +374,9 @@ pub(super) async fn by_name(cx: &Context<'_>, name: &[u8], access: Access) -> Re
     let namespace = &cx.server.namespace;
     let (found, change) = match directory {
         Node::File(directory) => {
-            let found = match access {
-                Access::Write => directory.lookup_to_write(cx.caller, name).await,
-                Access::Read => directory.lookup_to_open(cx.caller, name).await,
-            };
-            let (file, change) =
+            let purpose = if access == Access::Write { Use::OpenToWrite } else { Use::Open };
+            let found = directory.lookup_for(cx.caller, name, cx.call(purpose)).await;
+            let volume::Found { object: file, change } =
                 found.map_err(|error| if error == SourceError::MOVED { Status::IsDir } else { error.into() })?;
             (Node::File(namespace.node(&directory.export, file).await?), change)
         }
@@ -404,7 +427,7 @@ pub(super) async fn create(
     regular(&node)?;
     if created {
         if let Some((mark, atime)) = marked {
-            let attrs = node.attributes_in_call(cx.caller, cx.began).await?;
+            let attrs = node.attributes_for(cx.caller, cx.call(Use::Attributes)).await?;
             if !exclusive::is_stored_exactly((attrs.accessed, attrs.changed), (atime, now)) {
                 match node.set_attributes(cx.caller, &set_times(mark.plain()), true).await {
                     // Report that the times store the verifier, so that the client sets them afterwards.

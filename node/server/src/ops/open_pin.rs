@@ -11,12 +11,13 @@ use std::{
     time::Duration,
 };
 
-use forebay_proto::nfs4::{ClientId, open};
+use forebay_proto::nfs4::{ClientId, Status, open};
 use forebay_telemetry::panics::permanent;
-use forebay_vfs::{Credentials, FileKind};
-use futures_util::{StreamExt, stream};
+use forebay_vfs::{Credentials, FileKind, SourceError};
+use futures_util::{StreamExt, future::OptionFuture, stream};
 use tokio::{sync::mpsc, time::Instant};
 
+use super::Context;
 use crate::{
     cluster_state::locks::has_host_lock,
     files::{ExportObject, object::FilePin, opened::Opened},
@@ -28,7 +29,8 @@ use crate::{
     },
 };
 
-/// Delay before a small file is pinned. Most are closed by then, and their data came with the OPEN.
+/// Delay before a small file is pinned whose data is cached. Most are closed by then. The others must outlast a drain or an
+/// eviction.
 const SMALL_PIN_DELAY: Duration = Duration::from_millis(250);
 /// An extra delay that batches small files, since a wakeup for each would cost more than the work.
 const BATCH_DELAY: Duration = Duration::from_millis(50);
@@ -36,6 +38,9 @@ const BATCH_DELAY: Duration = Duration::from_millis(50);
 const QUEUE_MAX: usize = 64 << 10;
 /// Maximum number of an export's small files that are being pinned at once.
 const CONCURRENT_MAX: usize = 64;
+
+/// A file that is being pinned. If a client's OPEN waits for that, also its user and whether it writes.
+pub(crate) type Pinning = (StateKey, Option<(Credentials, bool)>);
 
 /// Whether a file that is about to lose the name `removed` is being opened, or is open or locked and not pinned yet.
 pub(crate) fn needs_pin(server: &Server, key: StateKey, removed: Target) -> bool {
@@ -89,7 +94,7 @@ pub(super) async fn retain(server: &Server, node: &ExportObject, user: &Credenti
     if !node.file.is_small() || node.kind() != FileKind::Regular || !server.namespace.serves(&node.export) {
         return false;
     }
-    let pin = node.volume().keep_open(user, &node.file).await.filter(|pin| pin.holds());
+    let pin = node.volume().keep_open(user, &node.file).await.ok().flatten().filter(|pin| pin.holds());
     pin.map(|pin| attach(server, Some((node.key(), pin)), None)).is_some()
 }
 
@@ -98,6 +103,36 @@ pub(crate) async fn retain_unpinned(server: &Server, key: StateKey) -> bool {
     let origin = is_open_without_pin(server, key).then(|| server.files.of(key).origin(key)).flatten();
     let Some(Origin { node, user }) = origin else { return false };
     retain(server, &node, &user).await
+}
+
+/// Whether the policy requires a file to be open at its file server before a client's OPEN is answered.
+pub(super) fn is_due_first(node: &ExportObject, writes: bool) -> bool {
+    node.volume().as_cache().is_some_and(|cache| cache.needs_open_at_source(&*node.file, writes))
+}
+
+/// Opens a file at its file server for a client's OPEN. An open for writing makes the server recall read delegations.
+pub(super) async fn open_first(
+    cx: &Context<'_>,
+    node: &ExportObject,
+    writes: bool,
+) -> Result<Option<SharedPin>, Status> {
+    let (volume, user, had_names) = (node.volume(), cx.credentials(node), node.file.has_names());
+    let open = || async {
+        let to_write = OptionFuture::from(writes.then(|| volume.open_to_write(&user, &node.file)));
+        // The pin comes first, because it holds the other open.
+        let (pin, to_write) = tokio::join!(biased; volume.keep_open(&user, &node.file), to_write);
+        let may_go_on = || !writes && volume.as_cache().is_some_and(|cache| cache.lock_policy().serves_stale);
+        match (pin, to_write) {
+            (Err(SourceError::Unavailable), _) | (_, Some(Err(SourceError::Unavailable))) if !may_go_on() => {
+                Err(Status::Delay)
+            }
+            // After a refusal, the permissions decide.
+            (pin, _) => Ok(pin.ok().flatten().map(SharedPin::new)),
+        }
+    };
+    let pin = cx.server.pinning.share((node.key(), Some((user.clone(), writes))), || Box::pin(open())).await?;
+    // If the file has lost its name since the check, the retry finds what has it now.
+    if had_names && !node.file.has_names() { Err(Status::Delay) } else { Ok(pin) }
 }
 
 /// Pins a newly opened file at its file server, where others may remove or replace it.
@@ -117,7 +152,7 @@ pub(crate) fn on_open_by(
     }
     let key = node.key();
     server.files.of(key).set_origin(key, || Origin { node: node.clone(), user: user.clone() });
-    if node.file.is_small() {
+    if node.file.is_small() && node.volume().as_cache().is_some_and(|cache| cache.has_all_data(&*node.file)) {
         return enqueue(server, Opened { at: Instant::now(), node: node.clone(), user, access, client });
     }
     if access & open::ACCESS_READ != 0 {
@@ -192,7 +227,7 @@ pub(crate) async fn pin_file(server: &Weak<Server>, node: &ExportObject, user: &
         user.clone()
     };
     // The other user's open serves only that user.
-    if pinning.share(node.key(), attempt).await != *user {
+    if pinning.share((node.key(), None), attempt).await != *user {
         pin_as(server, node, user).await;
     }
 }
@@ -210,7 +245,7 @@ async fn pin_as(server: &Weak<Server>, node: &ExportObject, user: &Credentials) 
         return;
     }
     let pin = node.volume().keep_open(user, &node.file).await;
-    if let (Some(server), Some(pin)) = (server.upgrade(), pin) {
+    if let (Some(server), Ok(Some(pin))) = (server.upgrade(), pin) {
         share(&server, node.key(), &SharedPin::new(pin));
     }
 }

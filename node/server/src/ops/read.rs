@@ -18,7 +18,9 @@ use forebay_proto::{
 };
 use forebay_telemetry::trace;
 
-use super::{Context, FastResult, OutOfLine, authorize, authorize_now, confirmation, layouts, regular};
+use super::{
+    Context, FastResult, OutOfLine, authorize, authorize_now, confirmation, layouts, regular, visits::Reading,
+};
 use crate::{
     connection_load::Admission,
     files::ExportObject,
@@ -98,9 +100,11 @@ pub(super) fn data_now(cx: &Context<'_>, args: &ReadArgs) -> FastResult<ReadData
     }
     match authorize_now(cx, node, &args.stateid, open::ACCESS_READ)? {
         Ok(()) => {
-            let read = node.read_now(args.offset, count as usize)?;
+            let reading = Reading::begin(cx, node, args);
+            let read = node.read_now(args.offset, count as usize, reading.call)?;
             confirmation::admits_data(cx, node, &args.stateid).then_some(())?;
-            Some(read.map(|(data, eof)| within_memory(cx, args, data, eof)).map_err(Status::from))
+            let read = read.map(|(data, eof)| within_memory(cx, args, data, eof));
+            Some(read.inspect(|read| reading.end(cx, read.data.len(), read.eof)).map_err(Status::from))
         }
         Err(status) => Some(Err(status)),
     }
@@ -177,16 +181,19 @@ async fn read_inline(cx: &Context<'_>, node: &ExportObject, args: &ReadArgs) -> 
     if count > IO_MAX {
         return read_pieces(cx, node, args, count as usize).await.map(ReadPieces::concat);
     }
+    let reading = Reading::begin(cx, node, args);
+    let call = reading.call;
     let (data, eof) = if count < OFFLOAD_BYTES || !node.volume().is_local() {
-        node.read(cx.caller, args.offset, count as usize).await?
+        node.read(cx.caller, args.offset, count as usize, call).await?
     } else {
         // Read in another task, so that the connection's task keeps sending earlier replies.
         let (node, caller, offset) = (node.clone(), cx.caller.clone(), args.offset);
-        let reading = async move { node.read(&caller, offset, count as usize).await };
-        let reading = tokio::spawn(trace::propagate(reading));
-        reading.await.map_err(|_| Status::ServerFault)??
+        let read = async move { node.read(&caller, offset, count as usize, call).await };
+        tokio::spawn(trace::propagate(read)).await.map_err(|_| Status::ServerFault)??
     };
-    Ok(within_memory(cx, args, data, eof))
+    let read = within_memory(cx, args, data, eof);
+    reading.end(cx, read.data.len(), read.eof);
+    Ok(read)
 }
 
 /// The number of bytes from `offset` to the end of its chunk.
@@ -202,26 +209,29 @@ async fn read_pieces(
     count: usize,
 ) -> Result<ReadPieces, Status> {
     let (mut pieces, mut length, mut held) = (Vec::new(), 0, Vec::new());
-    loop {
+    let reading = Reading::begin(cx, node, args);
+    let read = loop {
         let at = args.offset + length as u64;
         let wanted = (count - length).min(to_boundary(at));
-        let (piece, eof) = match node.read(cx.caller, at, wanted).await {
-            Err(_) if length > 0 => return Ok(ReadPieces { pieces, eof: false }),
+        let (piece, eof) = match node.read(cx.caller, at, wanted, reading.call).await {
+            Err(_) if length > 0 => break ReadPieces { pieces, eof: false },
             read => read?,
         };
         if short_read(cx).is_some() {
             let (first, eof) = pieces.into_iter().next().map_or((piece, eof), |first| (first, false));
             let ReadData { data, eof } = within_memory(cx, args, first, eof);
-            return Ok(ReadPieces { pieces: vec![data], eof });
+            break ReadPieces { pieces: vec![data], eof };
         }
         length += piece.len();
         let is_last = eof || piece.len() < wanted || length == count;
         pieces.push(piece);
         match (!is_last).then(|| cx.server.memory.hold_chunk()).flatten() {
             Some(chunk) => held.push(chunk),
-            None => return Ok(ReadPieces { pieces, eof }),
+            None => break ReadPieces { pieces, eof },
         }
-    }
+    };
+    reading.end(cx, read.pieces.iter().map(Bytes::len).sum(), read.eof);
+    Ok(read)
 }
 
 pub(super) fn is_zeros(data: &[u8]) -> bool {

@@ -14,17 +14,16 @@ use forebay_proto::{
 };
 use forebay_vfs::{
     DirectoryEntry, EntryObject, FileAttributes, SourceError, SourceFsid, SourceHandle,
-    volume::{ListLimits, Object},
+    volume::{ListLimits, Lister, Object, Use},
 };
 
 use forebay_vfs::volume::caching::Stateless;
 
-use super::{Context, OutOfLine, delegations};
+use super::{Context, OutOfLine, delegations, visits};
 use crate::files::{
     Export, ExportObject, Namespace, Node, attributes,
     fast_attributes::{AttrEncoder, FattrRef},
     key::StateKey,
-    object::Detail,
     tree::{Child, PseudoDirectory},
 };
 
@@ -262,12 +261,14 @@ impl Listing<'_, '_> {
         let cx = self.cx;
         let (namespace, caller) = (&cx.server.namespace, cx.caller);
         let want_files = !self.mask.is_subset_of(&attributes::FROM_DIRECTORY);
-        let detail = match want_files {
-            true if self.mask.has(KNOWS_REMOVED) => Detail::Stateless(Stateless::Cache),
-            true if cx.peer.is_nfs3() => Detail::Stateless(super::stateless::nfs3_sender(cx)),
-            true => Detail::Objects,
-            false => Detail::Names,
+        let stateless = match cx.peer.is_nfs3() {
+            _ if self.mask.has(KNOWS_REMOVED) => Some(Stateless::Cache),
+            true => Some(super::stateless::nfs3_sender(cx)),
+            false => None,
         };
+        // Another cache may list for any of its clients, or as the check of an open.
+        let opened = || if stateless == Some(Stateless::Cache) { cx.began } else { visits::opened(cx, node, cookie) };
+        let lister = want_files.then(|| Lister { opened: Some(opened()), stateless });
         // Use the directory's space attributes for all entries. Mount points within a listing are rare.
         let space = if attributes::wants_space(&self.mask) { Some(node.space(caller).await?) } else { None };
         let (space_left, mask) = (self.space_left, self.mask);
@@ -302,7 +303,7 @@ impl Listing<'_, '_> {
                     let found = index(file.fsid());
                     let attrs =
                         found.map(|fsid| ExportObject { fsid, export: node.export.clone(), file }).and_then(|found| {
-                            let mut attrs = found.attributes_now().ok_or(Status::Delay)??;
+                            let mut attrs = found.attributes_now(cx.call(Use::Attributes)).ok_or(Status::Delay)??;
                             attrs.change =
                                 delegations::change_for_holder(cx, || found.key(), &attrs).unwrap_or(attrs.change);
                             let entry = encoder.of_file(&found, &attrs);
@@ -328,7 +329,7 @@ impl Listing<'_, '_> {
                 }
             };
             let limits = ListLimits { entries: ENTRIES_MAX, bytes: space_left };
-            let end = node.list(caller, (cookie, limits), detail, &mut sink).await?;
+            let end = node.read_directory(caller, cookie, limits, lister, &mut sink).await?;
             if unknown.is_empty() || !first {
                 if !end && self.has_pending_handle {
                     self.prefetch_handles(node).await;
@@ -363,7 +364,9 @@ impl Listing<'_, '_> {
             if handle == Some(Err(Status::Delay)) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
         let limits = ListLimits { entries: ENTRIES_MAX, bytes: RECORD_MAX as usize };
-        if let Err(status) = node.read_directory(self.cx.caller, self.last_cookie, limits, true, &mut sink).await {
+        if let Err(status) =
+            node.read_directory(self.cx.caller, self.last_cookie, limits, Some(Lister::default()), &mut sink).await
+        {
             tracing::debug!(?status, "READDIR prefetch for the filehandle table failed");
         }
     }

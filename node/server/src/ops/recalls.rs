@@ -19,6 +19,7 @@ use forebay_vfs::{
     SourceError,
     delegation::{ClientLocation, DelegationHost, DelegationRecord, RecallStatus},
     mutation::{self, Caller as _},
+    volume::Use,
 };
 use futures_util::StreamExt;
 
@@ -274,7 +275,7 @@ pub(crate) fn recall_vanished(cx: &Context<'_>, key: StateKey, is_current: bool)
     if !server.files.has_delegations() {
         return false;
     }
-    let is_readable = current.is_some_and(|node| matches!(node.data_attributes_now(), Some(Ok(_))));
+    let is_readable = current.is_some_and(|node| matches!(node.attributes_now(Use::Held.now()), Some(Ok(_))));
     let reason = if is_readable { RecallReason::Changed } else { RecallReason::Removed };
     let recalled = server.files.of(key).begin_recall(key, None, server.now()).unwrap_or_default();
     let is_holder = recalled.iter().any(|holder| Some(holder.client) == caller(cx));
@@ -309,18 +310,18 @@ async fn revalidate(server: &Arc<Server>, holder: DelegationInfo) {
     let exports = server.namespace.tree();
     let export = exports.exports().iter().find(|export| export.id() == node.export.id());
     let key = node.key();
-    let mut attrs = match node.data_attributes_now() {
+    let mut attrs = match node.attributes_now(Use::Held.now()) {
         Some(attrs) => attrs,
-        None => node.volume().attributes(user, &node.file).await,
+        None => node.volume().attributes(user, &node.file, Use::Attributes.now()).await,
     };
     let is_kept = || node.volume().keeps_delegation(&*node.file);
     // One call caches a small file's data again, which costs less than a recall and the holder's next OPEN.
     if attrs.is_ok()
         && node.file.is_small()
         && !is_kept()
-        && node.volume().refresh_to_open(user, &node.file).await.is_ok()
+        && let Ok(opened) = node.volume().attributes(user, &node.file, Use::Open.now()).await
     {
-        attrs = node.attributes_now().unwrap_or(attrs);
+        attrs = Ok(opened);
     }
     // A file that has only lost its names can still be opened by the holder, which needs that for its local opens.
     let is_gone = export.is_none() || attrs == Err(SourceError::Stale);

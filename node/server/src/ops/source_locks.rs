@@ -8,7 +8,7 @@ use forebay_meta::{
     state::{FileKey, Span, StateOwner},
 };
 use forebay_proto::nfs4::{Stateid, Status};
-use forebay_vfs::SourceError;
+use forebay_vfs::{SourceError, volume::Use};
 
 use super::{Context, Peer, horizon};
 use crate::{
@@ -61,7 +61,7 @@ pub(crate) async fn at_source<F: Future<Output: Outcome>>(
 
 /// Whether this node confirms what the keeper has been told. The source may export less to that node, or export it later.
 async fn is_removed(cx: &Context<'_>, node: &ExportObject) -> bool {
-    let attributes = node.volume().attributes_at_source(&cx.credentials(node), &node.file).await;
+    let attributes = node.volume().attributes(&cx.credentials(node), &node.file, Use::Exact.now()).await;
     attributes.map_or_else(|error| error != SourceError::Unavailable, |attributes| attributes.links == 0)
 }
 

@@ -6,7 +6,10 @@ use std::time::Instant;
 use forebay_proto::nfs4::Status;
 use forebay_vfs::{
     FileKind,
-    volume::caching::{Stateless, StatelessCall, StatelessOpen},
+    volume::{
+        Use,
+        caching::{Stateless, StatelessCall, StatelessOpen},
+    },
 };
 
 use super::Context;
@@ -22,9 +25,10 @@ pub(crate) fn nfs3_sender(cx: &Context<'_>) -> Stateless {
 
 /// Revalidates an object for a GETATTR that may open it.
 pub(crate) async fn open_by_getattr(cx: &Context<'_>, node: &ExportObject, by: Stateless) -> Result<(), Status> {
-    match node.checking_cache().filter(|_| node.kind() == FileKind::Directory) {
-        Some(cache) => Ok(cache.open_directory(&cx.credentials(node), &node.file, cx.began).await?),
-        None => revalidate(cx, node, by, StatelessCall::GetAttr).await,
+    match node.kind() {
+        FileKind::Regular => revalidate(cx, node, by, StatelessCall::GetAttr).await,
+        _ if node.checking_cache().is_none() => Ok(()),
+        _ => node.attributes_for(cx.caller, cx.call(Use::Ask)).await.map(drop),
     }
 }
 
@@ -64,7 +68,7 @@ async fn check_after_outage(cx: &Context<'_>, node: &ExportObject, change: Chang
     let (opens, opener) = (&cx.server.stale_opens, opener(cx, node));
     opens.begin_write(opener, cx.began);
     if opens.is_unsettled(opener.1) {
-        let at_source = node.volume().attributes_at_source(&cx.credentials(node), &node.file).await?;
+        let at_source = node.volume().attributes(&cx.credentials(node), &node.file, Use::Exact.now()).await?;
         opens.settle(opener.1, (&at_source).into());
     }
     let is_admitted = match (opens.verdict(opener, Instant::now()), change) {
@@ -79,7 +83,7 @@ async fn check_after_outage(cx: &Context<'_>, node: &ExportObject, change: Chang
             let Some(rest) = rest.filter(|rest| !rest.is_empty()) else { return Ok(()) };
             // A later append may write its whole page, and so repeat these bytes.
             let count = rest.len().min((range.end - range.start) as usize);
-            rest.starts_with(&node.read(cx.caller, range.start, count).await?.0)
+            rest.starts_with(&node.read(cx.caller, range.start, count, Use::Data.now()).await?.0)
         }
     };
     if is_admitted {

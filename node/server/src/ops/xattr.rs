@@ -15,7 +15,7 @@ use forebay_proto::{
 };
 use forebay_vfs::XattrSet;
 
-use super::{Context, break_delegation, sync_mutated};
+use super::{Context, break_delegation, sync_mutated, visits};
 use crate::files::{ExportObject, Node};
 
 /// Maximum length of a Linux xattr name without the prefix `user.`.
@@ -40,7 +40,7 @@ fn object<'a>(cx: &'a Context<'_>) -> Result<&'a ExportObject, Status> {
 pub async fn get(cx: &Context<'_>, args: &GetXattrArgs) -> Result<GetXattrOk, Status> {
     let node = object(cx)?;
     let name = validate_name(&args.name)?;
-    let value = node.xattr_get(cx.caller, name).await?;
+    let value = node.xattr_get(cx.caller, name, visits::inquiry(cx, node)).await?;
     if value.len() > cx.payload_room() as usize {
         return Err(Status::RepTooBig);
     }
@@ -85,7 +85,7 @@ pub async fn list(cx: &Context<'_>, args: &ListXattrsArgs) -> Result<ListXattrsO
     let names = match cx.current()? {
         Node::Pseudo(_) => Vec::new(),
         Node::File(node) => {
-            let mut names = node.xattr_list(cx.caller).await?;
+            let mut names = node.xattr_list(cx.caller, visits::inquiry(cx, node)).await?;
             names.sort_unstable();
             names
         }

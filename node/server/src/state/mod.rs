@@ -29,6 +29,7 @@ pub(crate) mod reports;
 pub mod sessions;
 pub(crate) mod stale_opens;
 pub(crate) mod turns;
+pub(crate) mod visits;
 pub(crate) mod waiting;
 
 pub use crate::files::key::StateKey;

@@ -1,4 +1,5 @@
-//! Under the default policy each open sees what was closed at the source before it, and costs one call there.
+//! Under the default policy each open sees what was closed at the source before it, and costs one call there. So does each
+//! call that bypasses its client's cache.
 
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
@@ -100,6 +101,35 @@ impl Site {
         (calls.map(|(_, count)| count).sum(), began.elapsed().div_duration_f64(ROUND_TRIP).round() as u32)
     }
 
+    /// The stateid of an NFSv4 open, or `None` after an NFSv3 one.
+    async fn opened(&self, is_nfs3: bool) -> Option<Stateid> {
+        if is_nfs3 {
+            self.size(Opening::Getattr3).await;
+            return None;
+        }
+        Some(value!(done(&self.four, [putfh(&self.file.0), open_fh("o", READ, 0)]).await, Open).stateid)
+    }
+
+    async fn byte(&self, open: Option<Stateid>, offset: u64) -> u8 {
+        match open {
+            Some(open) => value!(done(&self.four, [putfh(&self.file.0), read(open, offset, 1)]).await, Read).data[0],
+            None => {
+                let args = nfs3::ReadArgs { file: self.file.1.clone(), offset, count: 1 };
+                self.three.call::<nfs3::Read>(args).await.unwrap().data[0]
+            }
+        }
+    }
+
+    /// As [`Site::start`], with a file of 100 zeros that no client has open.
+    async fn of_zeros(consistency: Consistency) -> Self {
+        let site = Self::start(consistency).await;
+        let open = site.opened(false).await.unwrap();
+        done(&site.four, [putfh(&site.file.0), close(open)]).await;
+        site.lab.files().put("dir/file", [0; 100]);
+        sleep(Duration::from_secs(3)).await;
+        site
+    }
+
     async fn names(&self, client: &Session) -> Vec<String> {
         let listed = done(client, [putfh(&self.dir.0), readdir(0, [0; 8], 9000, &[Attr::Size])]).await;
         let mut names: Vec<_> =
@@ -197,16 +227,82 @@ async fn open_costs_one_call_and_its_access_none() {
 }
 
 #[apply(in_virtual_time)]
-async fn attributes_are_a_second_old_and_data_keeps_its_timeout() {
-    for consistency in [Consistency::CloseToOpen, Consistency::OneSecond] {
+async fn client_that_asks_gets_the_attributes_and_permissions_of_the_source() {
+    for (consistency, is_exact) in [(Consistency::CloseToOpen, true), (Consistency::OneSecond, false)] {
         let site = Site::start(consistency).await;
-        site.size(Opening::Getattr3).await;
         site.lab.files().put("dir/file", "one two");
-        sleep(Duration::from_secs(1)).await;
-        let read = site.three.call::<nfs3::Read>(nfs3::ReadArgs { file: site.file.1.clone(), offset: 0, count: 9 });
-        assert_eq!(site.cost(read).await, (0, 0), "{consistency:?}");
-        assert_eq!(site.attributes([putfh(&site.file.0)]).await.size, Some(7), "{consistency:?}");
+        assert_eq!(site.attributes([putfh(&site.file.0)]).await.size == Some(7), is_exact, "{consistency:?}");
+
+        let user = Client::connect(site.running.address, credential(1000)).await;
+        let may_read = async || {
+            let args = nfs3::AccessArgs { file: site.file.1.clone(), access: rights::READ };
+            user.call::<nfs3::Access>(args).await.unwrap().access != 0
+        };
+        sleep(Duration::from_secs(3)).await;
+        assert!(may_read().await);
+        site.lab.files().chmod("dir/file", 0o600);
+        assert_eq!(may_read().await, !is_exact, "{consistency:?}");
     }
+}
+
+#[apply(in_virtual_time)]
+async fn attributes_that_accompany_a_close_cost_nothing() {
+    let site = Site::start(Consistency::CloseToOpen).await;
+    let open = site.opened(false).await.unwrap();
+    let closing = done(&site.four, [putfh(&site.file.0), getattr(&[Attr::Change]), close(open)]);
+    assert_eq!(site.cost(closing).await, (0, 0));
+}
+
+#[apply(in_virtual_time)]
+async fn repeated_read_is_exact_and_a_first_one_a_second_old() {
+    for is_nfs3 in [false, true] {
+        let site = Site::of_zeros(Consistency::CloseToOpen).await;
+        let open = site.opened(is_nfs3).await;
+        site.byte(open, 0).await;
+        assert_eq!(site.cost(site.byte(open, 1)).await, (0, 0), "NFSv3: {is_nfs3}");
+        assert_eq!(site.cost(site.byte(open, 1)).await, (1, 1), "NFSv3: {is_nfs3}");
+        site.lab.files().put("dir/file", [1; 100]);
+        assert_eq!([site.byte(open, 2).await, site.byte(open, 2).await], [0, 1], "NFSv3: {is_nfs3}");
+        site.lab.files().put("dir/file", [2; 100]);
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(site.byte(open, 3).await, 2, "NFSv3: {is_nfs3}");
+
+        let site = Site::of_zeros(Consistency::OneSecond).await;
+        let open = site.opened(is_nfs3).await;
+        site.byte(open, 0).await;
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(site.cost(site.byte(open, 0)).await, (0, 0), "NFSv3: {is_nfs3}");
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn steady_reader_never_waits_for_the_renewal_of_its_file() {
+    let site = Site::of_zeros(Consistency::CloseToOpen).await;
+    let open = site.opened(true).await;
+    site.byte(open, 0).await;
+    let (pause, reads) = (5 * ROUND_TRIP, 50);
+    let reading = async {
+        for offset in 1..=reads {
+            sleep(pause).await;
+            site.byte(open, offset.into()).await;
+        }
+    };
+    assert_eq!(site.cost(reading).await, (6, 5 * reads));
+}
+
+#[apply(in_virtual_time)]
+async fn listing_is_as_new_as_the_open_of_its_directory_and_shares_its_round_trip() {
+    let site = Site::start(Consistency::CloseToOpen).await;
+    let size_in_listing = async || {
+        site.attributes([putfh(&site.dir.0)]).await;
+        let listed = done(&site.four, [putfh(&site.dir.0), readdir(0, [0; 8], 9000, &[Attr::Size])]).await;
+        let entry = value!(listed, ReadDir).entries.into_iter().find(|it| &it.name[..] == b"file").unwrap();
+        Attributes::from_fattr(&entry.attributes).unwrap().size
+    };
+    assert_eq!(size_in_listing().await, Some(3));
+    site.lab.files().write_at("dir/file", 3, b" two");
+    assert_eq!(size_in_listing().await, Some(7));
+    assert_eq!(site.cost(size_in_listing()).await, (1, 1));
 }
 
 #[apply(in_virtual_time)]
@@ -262,7 +358,8 @@ async fn listings_and_denials_count_only_for_their_user() {
                 assert_eq!(site.names(user).await, ["file", "sub"], "{consistency:?}");
             }
         }
-        assert_eq!(site.running.upstreams[0].take_calls().get("readdir"), None, "{consistency:?}: each is cached");
+        let expected = (consistency == Consistency::CloseToOpen).then_some(&4);
+        assert_eq!(site.running.upstreams[0].take_calls().get("readdir"), expected, "{consistency:?}");
     }
 }
 

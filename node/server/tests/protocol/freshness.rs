@@ -129,10 +129,11 @@ async fn nfs3_writer_opens_the_current_file_under_read_mostly() {
 
 #[apply(in_virtual_time)]
 async fn getattr_of_another_cache_counts_as_an_open() {
-    let (lab, running) = start(DEFAULT, RW).await;
+    let (lab, running) = start(READ_MOSTLY, RW).await;
     let client = running.client("a").await;
     let file = value!(done(&client, at_then("data/file", [getfh()])).await, GetFh).handle;
     lab.files().put("file", "one two");
+    sleep(A_WHILE).await;
     for (attributes, size) in [(&[Attr::Size][..], 3), (&[Attr::Size, KNOWS_REMOVED], 7)] {
         let replies = done(&client, [putfh(&file), getattr(attributes)]).await;
         assert_eq!(Attributes::from_fattr(&value!(replies, GetAttr)).unwrap().size, Some(size));
@@ -431,7 +432,7 @@ async fn another_cache_gets_current_attributes_for_all_its_users_under_read_most
 async fn another_cache_gets_current_attributes_in_every_nfs3_reply() {
     for (machine, size) in [(MACHINE_NAME, 7), ("test", 3)] {
         for is_listing in [false, true] {
-            let (lab, running) = start(DEFAULT, RW).await;
+            let (lab, running) = start(Consistency::OneSecond, RW).await;
             let client = Client::connect(running.address, credential_of(machine, 0)).await;
             let directory = client.find(&client.mount("/data").await, "shot/out").await;
             let file = client.find(&directory, "frame").await;

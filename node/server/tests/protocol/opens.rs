@@ -157,6 +157,8 @@ async fn unlinked_open_file_works_until_last_close(through: Mode) {
 async fn small_file_is_pinned_for_a_long_open_but_not_for_brief_ones_that_overlap() {
     let lab = Lab::default().in_memory().mode(Mode::Cached);
     lab.files().put("file", "x");
+    // A file that has just changed is pinned at once.
+    tokio::time::sleep(Duration::from_secs(3)).await;
     let running = lab.start().await;
     let use_file = async |number: u64, milliseconds| {
         let session = running.client(&number.to_string()).await;

@@ -11,8 +11,8 @@ use forebay_vfs::{
     acl::{Acl, AclModel},
     remote::{DirectoryChange, OpenPin},
     volume::{
-        AccessAndAttributes, Created, EntrySink, FileAt, ListLimits, NameIn, NeedsPin, Object, PinnedFile, Renamed,
-        Volume, WriteDone, downcast, downcast_arc,
+        AccessAndAttributes, Call, Created, EntrySink, FileAt, Found, ListLimits, Lister, NameIn, NeedsPin, Object,
+        PinnedFile, Renamed, Volume, WriteDone, downcast, downcast_arc,
     },
 };
 
@@ -74,10 +74,10 @@ impl Drop for Pinned {
 }
 
 impl LocalVolume {
-    fn find_to_open(&self, user: &Credentials, dir: &dyn Object, name: &[u8]) -> Result<(Arc<dyn Object>, u64)> {
+    fn find(&self, user: &Credentials, dir: &dyn Object, name: &[u8], call: Call) -> Result<Found> {
         let dir = downcast(dir)?;
-        let found = self.0.lookup(user, dir, name)?;
-        Ok((found, self.0.attributes(dir)?.change))
+        let object = self.0.lookup(user, dir, name)?;
+        Ok(Found { object, change: if call.purpose.is_open() { self.0.attributes(dir)?.change } else { 0 } })
     }
 
     /// Runs work that may wait for the disk on a blocking thread.
@@ -130,11 +130,11 @@ impl Volume for LocalVolume {
         Ok(self.0.resolve(fsid, handle)?)
     }
 
-    fn attributes_now(&self, object: &dyn Object) -> Option<Result<FileAttributes>> {
+    fn attributes_now(&self, object: &dyn Object, _call: Call) -> Option<Result<FileAttributes>> {
         Some(downcast(object).and_then(|file| self.0.attributes(file)))
     }
 
-    async fn attributes(&self, _user: &Credentials, object: &Arc<dyn Object>) -> Result<FileAttributes> {
+    async fn attributes(&self, _user: &Credentials, object: &Arc<dyn Object>, _call: Call) -> Result<FileAttributes> {
         self.0.attributes(downcast(&**object)?)
     }
 
@@ -142,49 +142,27 @@ impl Volume for LocalVolume {
         self.0.space(downcast(&**object)?)
     }
 
-    fn access_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<AccessMask>> {
-        Some(downcast(object).and_then(|file| self.0.access(user, file)))
-    }
-
-    fn look_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<AccessAndAttributes>> {
+    fn access_now(&self, user: &Credentials, object: &dyn Object, _call: Call) -> Option<Result<AccessAndAttributes>> {
         Some(downcast(object).and_then(|file| self.0.access_and_attributes(user, file)))
     }
 
-    async fn access(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<AccessMask> {
+    async fn access(&self, user: &Credentials, object: &Arc<dyn Object>, _call: Call) -> Result<AccessMask> {
         self.0.access(user, downcast(&**object)?)
     }
 
-    fn lookup_now(&self, user: &Credentials, dir: &dyn Object, name: &[u8]) -> Option<Result<Arc<dyn Object>>> {
-        Some(downcast(dir).and_then(|dir| self.0.lookup(user, dir, name)).map(|file| file as _))
+    fn lookup_now(&self, user: &Credentials, dir: &dyn Object, name: &[u8], call: Call) -> Option<Result<Found>> {
+        Some(self.find(user, dir, name, call))
     }
 
-    async fn lookup(&self, user: &Credentials, dir: &Arc<dyn Object>, name: &[u8]) -> Result<Arc<dyn Object>> {
-        Ok(self.0.lookup(user, downcast(&**dir)?, name)?)
-    }
-
-    fn lookup_to_open_now(
-        &self,
-        user: &Credentials,
-        dir: &dyn Object,
-        name: &[u8],
-    ) -> Option<Result<(Arc<dyn Object>, u64)>> {
-        Some(self.find_to_open(user, dir, name))
-    }
-
-    async fn lookup_to_open(
-        &self,
-        user: &Credentials,
-        dir: &Arc<dyn Object>,
-        name: &[u8],
-    ) -> Result<(Arc<dyn Object>, u64)> {
-        self.find_to_open(user, &**dir, name)
+    async fn lookup(&self, user: &Credentials, dir: &Arc<dyn Object>, name: &[u8], call: Call) -> Result<Found> {
+        self.find(user, &**dir, name, call)
     }
 
     async fn parent(&self, user: &Credentials, dir: &Arc<dyn Object>) -> Result<Option<Arc<dyn Object>>> {
         Ok(self.0.parent(user, downcast(&**dir)?)?.map(|dir| dir as _))
     }
 
-    fn read_now(&self, file: &dyn Object, offset: u64, count: usize) -> Option<Result<(Bytes, bool)>> {
+    fn read_now(&self, file: &dyn Object, offset: u64, count: usize, _call: Call) -> Option<Result<(Bytes, bool)>> {
         let mut buffer = buffers::take(count);
         match downcast(file).and_then(|file| self.0.read(file, offset, count, &mut buffer, true)) {
             Ok(ReadOutcome::Done { eof, .. }) => Some(Ok((buffer.freeze(), eof))),
@@ -213,6 +191,7 @@ impl Volume for LocalVolume {
         file: &Arc<dyn Object>,
         offset: u64,
         count: usize,
+        _call: Call,
     ) -> Result<(Bytes, bool)> {
         let mut buffer = buffers::take(count);
         let read = move |source: &LocalSource, file: &Arc<LocalFile>| match source.read(
@@ -361,11 +340,11 @@ impl Volume for LocalVolume {
         dir: &Arc<dyn Object>,
         cookie: u64,
         limits: ListLimits,
-        want_objects: bool,
+        lister: Option<Lister>,
         sink: EntrySink<'_>,
     ) -> Result<bool> {
         let mut sink = |entry: DirectoryEntry<Arc<LocalFile>>| -> ControlFlow<()> { sink(any_entry(entry)) };
-        self.0.read_directory(user, downcast(&**dir)?, cookie, limits.entries, want_objects, &mut sink)
+        self.0.read_directory(user, downcast(&**dir)?, cookie, limits.entries, lister.is_some(), &mut sink)
     }
 
     async fn seek(&self, _user: &Credentials, from: FileAt<'_>, what: SeekWhat) -> Result<Option<u64>> {
@@ -403,7 +382,7 @@ impl Volume for LocalVolume {
         Some(AclModel::Posix)
     }
 
-    async fn acl(&self, _user: &Credentials, object: &Arc<dyn Object>) -> Result<Acl> {
+    async fn acl(&self, _user: &Credentials, object: &Arc<dyn Object>, _call: Call) -> Result<Acl> {
         self.0.acls(downcast(&**object)?).map(Acl::Posix)
     }
 
@@ -416,11 +395,11 @@ impl Volume for LocalVolume {
         downcast(file).and_then(|file| self.0.advise(file, offset, length, advice)).is_ok()
     }
 
-    async fn xattr_get(&self, user: &Credentials, object: &Arc<dyn Object>, name: &[u8]) -> Result<Bytes> {
+    async fn xattr_get(&self, user: &Credentials, object: &Arc<dyn Object>, name: &[u8], _call: Call) -> Result<Bytes> {
         self.0.xattr_get(user, downcast(&**object)?, name)
     }
 
-    async fn xattr_list(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<Vec<Bytes>> {
+    async fn xattr_list(&self, user: &Credentials, object: &Arc<dyn Object>, _call: Call) -> Result<Vec<Bytes>> {
         self.0.xattr_list(user, downcast(&**object)?)
     }
 

@@ -273,7 +273,10 @@ impl Nfs3Source {
                 root = Box::pin(self.engine.resolve_again(root)).await?;
             }
             let id = ObjectId { fsid: SourceFsid(0), handle: root.handle };
-            match self.object_by_handle(by, &id, LookupOptions { access: true, read: 0, open: false }).await {
+            match self
+                .object_by_handle(by, &id, LookupOptions { access: true, read: 0, open: false, recalls: false })
+                .await
+            {
                 Err(SourceError::Stale | SourceError::BadHandle) if std::mem::take(&mut may_remount) => {
                     self.engine.invalidate_root(root.number);
                 }
@@ -284,7 +287,7 @@ impl Nfs3Source {
 
     pub(super) async fn parent_of(&self, by: &RequestContext, dir: &ObjectId) -> Result<ObjectInfo, SourceError> {
         let (_, found) = self.lookup(by, dir, b"..").await?;
-        self.object_found(by, found?, LookupOptions { access: true, read: 0, open: false }).await
+        self.object_found(by, found?, LookupOptions { access: true, read: 0, open: false, recalls: false }).await
     }
 
     pub(super) async fn link_target(&self, by: &RequestContext, link: &ObjectId) -> Result<Bytes, SourceError> {

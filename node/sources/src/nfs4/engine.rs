@@ -8,7 +8,7 @@ use std::{
     io,
     sync::{
         Arc,
-        atomic::{AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -193,6 +193,8 @@ pub(super) struct Shared {
     pub operations_cap: Arc<AtomicUsize>,
     /// The longest attribute values of an object that the server has returned, in bytes.
     pub attributes_bytes: AtomicUsize,
+    /// The server has refused the anonymous stateid in a recall.
+    pub refuses_recalls: AtomicBool,
     /// SEQUENCE status flags that have not been handled yet.
     pub flags: AtomicU64,
     /// Notified when `flags` is set.
@@ -225,6 +227,7 @@ impl Engine {
             callbacks,
             operations_cap: Arc::new(AtomicUsize::new(usize::MAX)),
             attributes_bytes: AtomicUsize::new(0),
+            refuses_recalls: AtomicBool::new(false),
             flags: AtomicU64::new(0),
             flagged: Notify::new(),
             // The source counts as down until it first responds.

@@ -1,19 +1,27 @@
 //! Looks up one object: LOOKUP, attributes, access mask and initial data in one COMPOUND. See also `lookup_batch`.
 //!
-//! READ comes last, so that its failure does not affect the other results.
+//! READ comes after the other operations, so that its failure does not affect their results.
+//!
+//! A READ also makes the server recall what an OPEN for reading would, without leaving state there. A lookup that must recall
+//! therefore has one, if only of no bytes. It is repeated while the server delays it, and a second GETATTR shows what the
+//! holder has written meanwhile.
 
-use std::sync::atomic::Ordering;
+use std::sync::{Arc, atomic::Ordering};
 
 use forebay_proto::nfs4::{Attr, Bitmap, Op, Stateid, Status, ops::readlink::ReadLinkOk};
 use forebay_vfs::{
     FileAttributes, ObjectId, SourceError, SourceHandle, SpaceAttributes,
-    remote::{AttributeSource, Data, LookupOptions, LookupResult, LookupTarget, ObjectInfo, Purpose, RequestContext},
+    remote::{
+        AttributeSource, Data, LookupOptions, LookupResult, LookupTarget, MACHINE_NAME, ObjectInfo, Purpose,
+        RequestContext,
+    },
 };
 
 use super::{
     Nfs4Source, attributes,
     engine::Request,
     errors::{Failure, source_error},
+    session::Session,
     wire::{self, Results, take},
 };
 use crate::counters::Kind;
@@ -41,6 +49,11 @@ pub(super) fn push_object_ops(ops: &mut Vec<Op>, named: bool, access: bool, read
     if read > 0 {
         ops.push(wire::read(Stateid::ANONYMOUS, 0, read));
     }
+}
+
+/// The operation that makes the server recall the current file.
+pub(super) fn recall() -> Op {
+    wire::read(Stateid::ANONYMOUS, 0, 0)
 }
 
 impl Nfs4Source {
@@ -93,52 +106,108 @@ impl Nfs4Source {
         target: &LookupTarget,
         want: LookupOptions,
     ) -> Result<LookupResult, SourceError> {
-        let read = self.head_size(want.read).await?;
-        match target {
+        let want = LookupOptions {
+            read: self.head_size(want.read).await?,
+            recalls: want.recalls && self.can_recall(),
+            ..want
+        };
+        let (mut ops, known_handle) = match target {
             LookupTarget::Object(id) => {
-                if read == 0
+                if want.read == 0
                     && by.purpose == Purpose::Client
-                    && let Some(result) = Box::pin(self.lookup_in_group(by, id, want.access)).await
+                    && let Some(result) = Box::pin(self.lookup_in_group(by, id, want)).await
                 {
                     return result;
                 }
-                let mut ops = vec![wire::putfh(&id.handle)];
-                push_object_ops(&mut ops, false, want.access, read);
-                let mut results = self.engine.call(self.lookup_request(by, ops, read)).await?;
-                let object = match take!(results, PutFh) {
-                    Ok(()) => self.object_from(&mut results, Some(&id.handle), want.access, read).await,
-                    Err(status) => Err(status),
-                };
-                Ok(LookupResult {
-                    directory: None,
-                    directory_from: AttributeSource::Source,
-                    object: object.map(|(info, _)| info).map_err(source_error),
-                })
+                (vec![wire::putfh(&id.handle)], Some(&id.handle))
             }
             LookupTarget::Name(dir, name) => {
-                let mut ops = vec![wire::putfh(&dir.handle), wire::getattr(wire::OBJECT), wire::lookup(name)?];
-                push_object_ops(&mut ops, true, want.access, read);
-                let mut results = self.engine.call(self.lookup_request(by, ops, read)).await?;
+                (vec![wire::putfh(&dir.handle), wire::getattr(wire::OBJECT), wire::lookup(name)?], None)
+            }
+        };
+        push_object_ops(&mut ops, known_handle.is_none(), want.access, want.read);
+        let mut results = self.send_lookup(by, ops, want).await?;
+        let (directory, found) = match target {
+            LookupTarget::Object(_) => (None, take!(results, PutFh)),
+            LookupTarget::Name(..) => {
                 take!(results, PutFh).map_err(source_error)?;
                 let fattr = take!(results, GetAttr).map_err(source_error)?;
-                let directory = Some(self.attributes_of(&fattr).await.map_err(source_error)?);
-                let object = match take!(results, Lookup) {
-                    Ok(()) => self.object_from(&mut results, None, want.access, read).await,
-                    Err(status) => Err(status),
-                };
-                Ok(LookupResult {
-                    directory,
-                    directory_from: AttributeSource::Source,
-                    object: object.map(|(info, _)| info).map_err(source_error),
-                })
+                (Some(self.attributes_of(&fattr).await.map_err(source_error)?), take!(results, Lookup))
             }
+        };
+        let object = async {
+            found?;
+            Ok(match self.object_from(&mut results, known_handle, want.access, want.read).await? {
+                (info, None) if want.recalls => self.after_recall(&mut results, info, want).await,
+                (info, _) => info,
+            })
+        };
+        Ok(LookupResult {
+            directory,
+            directory_from: AttributeSource::Source,
+            object: object.await.map_err(source_error),
+        })
+    }
+
+    /// A READ is retried only for a recall, and only on DELAY. After a restart, the server has no oplock to break.
+    async fn send_lookup(
+        &self,
+        by: &RequestContext,
+        mut ops: Vec<Op>,
+        want: LookupOptions,
+    ) -> Result<Results, SourceError> {
+        let read_at = ops.len() - usize::from(want.read > 0);
+        if want.recalls {
+            ops.extend((want.read == 0).then(recall));
+            let has_room = self.engine.session.borrow().as_ref().is_some_and(|it| ops.len() < it.operations());
+            ops.extend(has_room.then(|| wire::getattr(wire::OBJECT)));
+        }
+        let send = |ops, essential| {
+            let request = Request::read_only(&self.engine, Kind::Look, by, ops);
+            self.engine.call(Request { essential, payload: want.read as usize, ..request })
+        };
+        let again = want.recalls.then(|| ops.clone());
+        let results = send(ops, read_at).await?;
+        match again.filter(|_| results.status_at(read_at) == Some(Status::Delay)) {
+            Some(ops) => send(ops, read_at + 1).await,
+            None => Ok(results),
         }
     }
 
-    fn lookup_request(&self, by: &RequestContext, ops: Vec<Op>, read: u32) -> Request {
-        // The piggybacked READ is not retried on DELAY or GRACE.
-        let essential = ops.len() - usize::from(read > 0);
-        Request { essential, payload: read as usize, ..Request::read_only(&self.engine, Kind::Look, by, ops) }
+    /// Whether a READ without an open is of use for a recall. Another Forebay would answer it from its cache.
+    pub(super) fn can_recall(&self) -> bool {
+        let is_cache = |session: &Arc<Session>| {
+            session.exchange.reply.implementation.iter().any(|it| it.name.starts_with(MACHINE_NAME.as_bytes()))
+        };
+        self.engine.options.anonymous
+            && !self.engine.refuses_recalls.load(Ordering::Relaxed)
+            && !self.engine.session.borrow().as_ref().is_some_and(is_cache)
+    }
+
+    /// Consumes the result of [`recall`].
+    pub(super) fn take_recall(&self, results: &mut Results) -> Result<(), Status> {
+        let recalled = take!(results, Read).map(drop);
+        if recalled == Err(Status::BadStateid) {
+            self.engine.refuses_recalls.store(true, Ordering::Relaxed);
+        }
+        recalled
+    }
+
+    /// Consumes the results that follow those of [`push_object_ops`] in a recall. Some servers wait for the holder instead
+    /// of returning DELAY.
+    async fn after_recall(&self, results: &mut Results, info: ObjectInfo, want: LookupOptions) -> ObjectInfo {
+        let later = async {
+            if want.read == 0 {
+                self.take_recall(results)?;
+            }
+            self.attributes_of(&take!(results, GetAttr)?).await
+        };
+        match later.await {
+            Ok(attributes) if attributes.change != info.attributes.change => {
+                ObjectInfo { attributes, access: None, data: None, ..info }
+            }
+            _ => info,
+        }
     }
 
     /// How much of the first `wanted` bytes fits one reply.

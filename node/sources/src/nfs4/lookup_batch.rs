@@ -16,7 +16,7 @@ use super::{
     Nfs4Source,
     engine::{Request, TOO_MANY_OPS},
     errors::{is_retryable, source_error},
-    lookup::push_object_ops,
+    lookup::{push_object_ops, recall},
     session::{Session, SlotGuard},
     wire::{self, Results, take},
 };
@@ -91,7 +91,14 @@ fn need(target: &LookupTarget, first: bool, want: LookupOptions) -> Capacity {
     let reply = 2 * 8 + wire::ATTRIBUTES_BYTES + SOURCE_HANDLE_MAX + 16 + 24 + want.read as usize;
     match target {
         LookupTarget::Object(_) => {
-            Capacity { operations: query_ops, request: SOURCE_HANDLE_MAX + 96, reply, reads, writes }
+            let recalls = usize::from(want.recalls);
+            Capacity {
+                operations: query_ops + recalls,
+                request: SOURCE_HANDLE_MAX + 96 + 32 * recalls,
+                reply,
+                reads,
+                writes,
+            }
         }
         LookupTarget::Name(_, name) if first => Capacity {
             operations: query_ops + 4,
@@ -137,6 +144,7 @@ fn operations(steps: &[Step], targets: &[LookupTarget], want: LookupOptions) -> 
         match &targets[step.index] {
             LookupTarget::Object(id) => {
                 ops.push(wire::putfh(&id.handle));
+                ops.extend(want.recalls.then(recall));
                 push_object_ops(&mut ops, false, want.access, want.read);
             }
             LookupTarget::Name(dir, name) => {
@@ -180,7 +188,7 @@ impl Nfs4Source {
         want: LookupOptions,
     ) -> Result<Vec<Result<LookupResult, SourceError>>, SourceError> {
         let session = self.engine.current().await?;
-        let want = LookupOptions { read: want.read.min(session.read_max()), ..want };
+        let want = LookupOptions { read: want.read.min(session.read_max()), recalls: false, ..want };
         let parallel = session.batch_concurrency(want.read > 0);
         let mut outcomes: Vec<Option<Result<LookupResult, SourceError>>> = (0..targets.len()).map(|_| None).collect();
         let mut queues = VecDeque::from([(0..targets.len()).collect::<VecDeque<_>>()]);
@@ -309,7 +317,8 @@ impl Nfs4Source {
         let known_handle = match target {
             LookupTarget::Object(id) => {
                 *directory = None;
-                match take!(results, PutFh) {
+                match take!(results, PutFh).and_then(|()| if want.recalls { self.take_recall(results) } else { Ok(()) })
+                {
                     Ok(()) => Some(&id.handle),
                     Err(status) => return self.outcome(None, Err(status)),
                 }
@@ -401,7 +410,8 @@ mod tests {
                     number => name(number as u8, "a name"),
                 })
                 .collect();
-            let want = LookupOptions { access: random(2) == 0, read: random(3) as u32 * 4096, open: false };
+            let want =
+                LookupOptions { access: random(2) == 0, read: random(3) as u32 * 4096, open: false, recalls: false };
             let capacity = Capacity {
                 operations: 8 + random(250) as usize,
                 request: 1024 + random(60_000) as usize,
@@ -426,7 +436,7 @@ mod tests {
     #[test]
     fn names_of_one_directory_share_its_handle() {
         let targets: Vec<_> = (0..20).map(|number| name(1, &format!("f{number}"))).collect();
-        let want = LookupOptions { access: true, read: 0, open: false };
+        let want = LookupOptions { access: true, read: 0, open: false, recalls: false };
         let capacity = Capacity { operations: 255, request: 1 << 20, reply: 1 << 20, reads: READS_MAX, writes: 0 };
         let mut queue: VecDeque<_> = (0..20).collect();
         let steps = pack(&mut queue, &targets, want, capacity);

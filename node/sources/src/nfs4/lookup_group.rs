@@ -2,12 +2,15 @@
 //!
 //! The first to wait leads a group, which is closed when it is sent. Requests for attributes alone are grouped whatever
 //! their users, and wait briefly if others are likely to follow. Those with ACCESS are grouped by user, while they wait for a slot.
-//! A member makes a call of its own if the COMPOUND is slow, has not reached it, or was refused. Names are not grouped:
+//! A member makes a call of its own if the COMPOUND is slow, has not reached it, or has failed for another user. Names are not grouped:
 //! many are missing, and each of those would end the COMPOUND.
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Weak},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -26,7 +29,7 @@ use crate::counters::Kind;
 
 /// Servers run a COMPOUND's operations one after another, so a larger group would delay its members.
 const OBJECTS_MAX: usize = 32;
-/// A group waits if a [`CROWD`] of them is in flight, or one of its objects. It waits until it is full or another returns, and
+/// A group waits if a [`CROWD`] of them is in flight. It waits until it is full or another returns, and
 /// at most for the round-trip time divided by this.
 const WAIT_DIVISOR: u32 = 4;
 /// A group that takes this many round trips plus this time may contain a file that the server holds up.
@@ -34,9 +37,9 @@ const SLOW_ROUND_TRIPS: u32 = 4;
 const SLOW_SLACK: Duration = Duration::from_millis(250);
 
 type Reply = Result<LookupResult, SourceError>;
-type Members = Vec<(ObjectId, Vec<oneshot::Sender<Reply>>)>;
-/// The user, if the access mask is wanted.
-type Key = Option<Credentials>;
+type Members = Vec<(ObjectId, Vec<(Credentials, oneshot::Sender<Reply>)>)>;
+/// The user, if the access mask is wanted, and whether the files are recalled.
+type Key = (Option<Credentials>, bool);
 
 #[derive(Debug, Default)]
 struct Group {
@@ -48,17 +51,17 @@ struct Group {
 pub(super) struct Groups {
     /// The groups that accept members.
     open: Mutex<HashMap<Key, Weak<Group>>>,
-    /// The objects of each group in flight.
-    sent: Mutex<Vec<Arc<[LookupTarget]>>>,
+    /// The number of groups in flight.
+    sent: AtomicUsize,
     returned: Notify,
 }
 
 /// Counts a group as in flight until it is dropped.
-struct InFlight<'a>(&'a Groups, Arc<[LookupTarget]>);
+struct InFlight<'a>(&'a Groups);
 
 impl Drop for InFlight<'_> {
     fn drop(&mut self) {
-        self.0.sent.lock().retain(|targets| !Arc::ptr_eq(targets, &self.1));
+        self.0.sent.fetch_sub(1, Relaxed);
         self.0.returned.notify_waiters();
     }
 }
@@ -72,8 +75,14 @@ struct Leader<'a> {
 
 impl Groups {
     /// Adds an object to a group of at most `max`, or to a new one, which the caller leads.
-    fn join(&self, key: Key, id: ObjectId, max: usize) -> (oneshot::Receiver<Reply>, Option<Leader<'_>>) {
+    fn join(
+        &self,
+        key: Key,
+        (id, user): (ObjectId, &Credentials),
+        max: usize,
+    ) -> (oneshot::Receiver<Reply>, Option<Leader<'_>>) {
         let (sender, receiver) = oneshot::channel();
+        let sender = (user.clone(), sender);
         let mut open = self.open.lock();
         if let Some(group) = open.get(&key).and_then(Weak::upgrade) {
             let mut members = group.members.lock();
@@ -98,20 +107,12 @@ impl Leader<'_> {
         // One call may check a directory and a file.
         tokio::task::yield_now().await;
         let returned = self.groups.returned.notified();
-        if self.is_contended() {
+        if self.groups.sent.load(Relaxed) >= CROWD {
             tokio::select! {
                 _ = timeout(round_trip() / WAIT_DIVISOR, returned) => {}
                 () = self.group.filled.notified() => {}
             }
         }
-    }
-
-    fn is_contended(&self) -> bool {
-        let (members, sent) = (self.group.members.lock(), self.groups.sent.lock());
-        let is_member = |target: &LookupTarget| {
-            members.iter().any(|(id, _)| matches!(target, LookupTarget::Object(it) if it == id))
-        };
-        sent.len() >= CROWD || sent.iter().any(|targets| targets.iter().any(is_member))
     }
 
     fn close(self) -> Members {
@@ -130,30 +131,36 @@ impl Drop for Leader<'_> {
     }
 }
 
-/// Whether a reply answers every member who has asked for its object.
-fn is_conclusive(reply: &Reply, access: bool) -> bool {
+/// Whether a reply answers a member. `is_own`: the COMPOUND was sent as the member's user.
+fn is_conclusive(reply: &Reply, want: LookupOptions, is_own: bool) -> bool {
     match reply {
         // A call of its own repeats an ACCESS that the server has delayed.
-        Ok(LookupResult { object: Ok(object), .. }) => !access || object.access.is_some(),
-        // The server may have refused only the leader's user.
+        Ok(LookupResult { object: Ok(object), .. }) => !want.access || object.access.is_some(),
+        // With `subtree_check`, even STALE depends on the user. A call of its own survives the failure of a recall.
         Ok(LookupResult { object: Err(error), .. }) | Err(error) => {
-            access || matches!(error, SourceError::Stale | SourceError::BadHandle)
+            is_own && (want.access && !want.recalls || matches!(error, SourceError::Stale | SourceError::BadHandle))
         }
     }
 }
 
 impl Nfs4Source {
     /// Looks up an object in a group. `None` means that the caller has to make its own call.
-    pub(super) async fn lookup_in_group(&self, by: &RequestContext, id: &ObjectId, access: bool) -> Option<Reply> {
+    pub(super) async fn lookup_in_group(
+        &self,
+        by: &RequestContext,
+        id: &ObjectId,
+        want: LookupOptions,
+    ) -> Option<Reply> {
+        let LookupOptions { access, recalls, .. } = want;
         let session = self.engine.session.borrow().clone()?;
         let class = self.engine.share.class(Kind::Look, 0, false);
         if access && !session.scheduler.must_wait(class) {
             return None;
         }
         let capacity = Capacity::of(&session);
-        // PUTFH, GETATTR and ACCESS.
-        let max = (capacity.operations / (2 + usize::from(access))).min(OBJECTS_MAX);
-        let (reply, leader) = self.groups.join(access.then(|| by.user.clone()), *id, max);
+        // PUTFH, READ, GETATTR and ACCESS.
+        let max = (capacity.operations / (2 + usize::from(recalls) + usize::from(access))).min(OBJECTS_MAX);
+        let (reply, leader) = self.groups.join((access.then(|| by.user.clone()), recalls), (*id, &by.user), max);
         if let Some(leader) = leader {
             let round_trip = || self.engine.flow.load().round_trip;
             if !access {
@@ -161,10 +168,9 @@ impl Nfs4Source {
             }
             let slot = session.acquire_slot(class).await.ok()?;
             let mut members = leader.close();
-            let targets: Arc<[_]> = members.iter().map(|(id, _)| LookupTarget::Object(*id)).collect();
-            self.groups.sent.lock().push(targets.clone());
-            let _in_flight = InFlight(&self.groups, targets.clone());
-            let want = LookupOptions { access, ..LookupOptions::default() };
+            let targets: Vec<_> = members.iter().map(|(id, _)| LookupTarget::Object(*id)).collect();
+            self.groups.sent.fetch_add(1, Relaxed);
+            let _in_flight = InFlight(&self.groups);
             let results = self.lookup_on_slot(by, &targets, want, (slot, capacity));
             let results = match targets.len() {
                 1 => results.await,
@@ -172,9 +178,13 @@ impl Nfs4Source {
                     forebay_percore::time::timeout(SLOW_ROUND_TRIPS * round_trip() + SLOW_SLACK, results).await.ok()?
                 }
             };
-            for (index, result) in results.into_iter().filter(|(_, result)| is_conclusive(result, access)) {
-                // A member may have been cancelled.
-                members[index].1.drain(..).for_each(|sender| drop(sender.send(result.clone())));
+            for (index, result) in results {
+                for (user, sender) in members[index].1.drain(..) {
+                    if is_conclusive(&result, want, user == by.user) {
+                        // The member may have been cancelled.
+                        drop(sender.send(result.clone()));
+                    }
+                }
             }
         }
         reply.await.ok()

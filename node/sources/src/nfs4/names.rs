@@ -138,7 +138,7 @@ impl Nfs4Source {
         if let Some(after) = after {
             let status = results.next().map_or(Status::ServerFault, |reply| reply.status());
             if status != Status::Ok {
-                opens::close_left_open(&self.engine, &handle, &opened, None);
+                opens::close_left_open(&self.engine, (by, &handle), &opened, None);
                 if !is_retryable(status) {
                     return Err(source_error(status));
                 }
@@ -152,7 +152,7 @@ impl Nfs4Source {
             Err(_) => None,
         };
         let granted = if extras.access { take!(results, Access).ok() } else { None };
-        opens::close_left_open(&self.engine, &handle, &opened, results.next());
+        opens::close_left_open(&self.engine, (by, &handle), &opened, results.next());
         let mut directory = change(opened.change);
         if extras.directory && take!(results, RestoreFh).is_ok() {
             directory.attributes = self.directory_after(&mut results).await;

@@ -25,6 +25,15 @@ pub(super) struct Key {
     pub access: u32,
 }
 
+/// An open to be closed.
+#[derive(Debug)]
+pub(super) struct Closing {
+    pub(super) file: SourceHandle,
+    pub(super) stateid: Stateid,
+    /// Who has opened the file.
+    pub(super) user: Credentials,
+}
+
 /// A cached open that no client holds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CachedOpen {
@@ -54,7 +63,7 @@ pub(super) struct Table {
     pub(super) held: HashMap<Key, HeldOpen>,
     held_files: HashMap<ObjectId, HeldFile>,
     /// Opens that still have to be closed. They accumulate while the source is unreachable.
-    pub(super) to_close: Vec<(SourceHandle, Stateid)>,
+    pub(super) to_close: Vec<Closing>,
     pub(super) closing: usize,
     pub(super) clock: u64,
     /// `clock` at the last sweep for idle opens.
@@ -227,7 +236,7 @@ impl Opens {
     }
 
     /// Up to `max` opens for a closing task to close. `None` also deregisters the task, which must then exit.
-    pub(super) fn next_to_close(&self, max: usize) -> Option<Vec<(SourceHandle, Stateid)>> {
+    pub(super) fn next_to_close(&self, max: usize) -> Option<Vec<Closing>> {
         let mut table = self.table.lock();
         let kept = table.to_close.len().saturating_sub(max);
         let next = Some(table.to_close.split_off(kept)).filter(|next| !next.is_empty());

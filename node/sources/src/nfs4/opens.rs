@@ -30,7 +30,7 @@ use super::{
     callback,
     engine::{Engine, Request, TOO_MANY_OPS},
     errors::{Failure, is_retryable},
-    open_table::{Key, Opens, current},
+    open_table::{Closing, Key, Opens, current},
     session::Session,
     wire::{self, Results, take},
 };
@@ -164,7 +164,7 @@ impl Opens {
                 } else {
                     // The open was released meanwhile, and its CLOSE has the stateid from before the restart.
                     drop(table);
-                    close(engine, &key.file.handle, opened.stateid);
+                    close_each(engine, [(key, opened.stateid)]);
                 }
             }
             Err(status) => {
@@ -220,10 +220,13 @@ impl Opens {
     }
 
     pub async fn close_all(&self, engine: &Arc<Engine>) {
-        let all = self.all().into_iter().map(|(key, stateid)| (key.file.handle, stateid));
+        let all =
+            self.all().into_iter().map(|(key, stateid)| Closing { file: key.file.handle, stateid, user: key.user });
         let all: Vec<_> = all.chain(std::mem::take(&mut self.table.lock().to_close)).collect();
-        for (file, stateid) in all {
-            let _ = send_close(engine, &file, stateid, None).await;
+        for open in all {
+            if send_close(engine, &open.file, open.stateid, None).await.is_ok_and(|status| status != Status::Ok) {
+                close_as_user(engine, &open).await;
+            }
         }
     }
 }
@@ -278,18 +281,18 @@ pub(super) async fn send_close(
 /// Closes opens that were removed from the table.
 pub(super) fn close_each(engine: &Arc<Engine>, opens: impl IntoIterator<Item = (Key, Stateid)>) {
     for (key, stateid) in opens {
-        close(engine, &key.file.handle, stateid);
+        close(engine, Closing { file: key.file.handle, stateid, user: key.user });
     }
 }
 
 /// Closes an open in the background. The CLOSE stays queued while the source is unreachable, because a leaked open
 /// would keep the space of a removed file allocated.
-pub(super) fn close(engine: &Arc<Engine>, file: &SourceHandle, stateid: Stateid) {
+fn close(engine: &Arc<Engine>, open: Closing) {
     // Without a runtime, no further call can be sent.
     let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
     {
         let mut table = engine.opens.table.lock();
-        table.to_close.push((*file, stateid));
+        table.to_close.push(open);
         if table.closing >= CLOSERS_MAX {
             return;
         }
@@ -300,7 +303,7 @@ pub(super) fn close(engine: &Arc<Engine>, file: &SourceHandle, stateid: Stateid)
         // The other opens that are due now are queued meanwhile.
         tokio::task::yield_now().await;
         while let Some(mut opens) = engine.opens.next_to_close(closes_max(&engine)) {
-            let ops = opens.iter().flat_map(|(file, stateid)| close_ops(file, *stateid)).collect();
+            let ops = opens.iter().flat_map(|open| close_ops(&open.file, open.stateid)).collect();
             // Only the first CLOSE is retried in this COMPOUND, because it must not run twice.
             match engine.call(Request { essential: 2, ..Request::machine(&engine, Kind::Close, ops) }).await {
                 Ok(results) => {
@@ -310,6 +313,9 @@ pub(super) fn close(engine: &Arc<Engine>, file: &SourceHandle, stateid: Stateid)
                     });
                     let done = failed.map_or(opens.len(), |(index, status)| index + usize::from(!is_retryable(status)));
                     engine.opens.table.lock().to_close.extend(opens.drain(done..));
+                    if let Some(refused) = failed.and_then(|(index, _)| opens.get(index)) {
+                        close_as_user(&engine, refused).await;
+                    }
                 }
                 // The limit on operations has been lowered.
                 Err(TOO_MANY_OPS) if opens.len() > 1 => engine.opens.table.lock().to_close.append(&mut opens),
@@ -322,6 +328,15 @@ pub(super) fn close(engine: &Arc<Engine>, file: &SourceHandle, stateid: Stateid)
             }
         }
     });
+}
+
+/// Repeats a CLOSE that the source has refused to the machine, which may not be allowed to reach the file.
+async fn close_as_user(engine: &Engine, open: &Closing) {
+    let by = RequestContext { user: open.user.clone(), purpose: Purpose::Client };
+    let closed = send_close(engine, &open.file, open.stateid, Some(&by)).await;
+    if closed != Ok(Status::Ok) {
+        tracing::debug!(?closed, "cannot close an open at the source");
+    }
 }
 
 fn close_ops(file: &SourceHandle, stateid: Stateid) -> [Op; 2] {
@@ -361,8 +376,13 @@ pub(super) fn owner(user: &Credentials, access: u32) -> StateOwner {
 }
 
 /// Closes an open separately if the CLOSE in its COMPOUND failed or did not run.
-pub(super) fn close_left_open(engine: &Arc<Engine>, file: &SourceHandle, opened: &OpenOk, closed: Option<OpReply>) {
+pub(super) fn close_left_open(
+    engine: &Arc<Engine>,
+    (by, file): (&RequestContext, &SourceHandle),
+    opened: &OpenOk,
+    closed: Option<OpReply>,
+) {
     if closed.is_none_or(|reply| reply.status() != Status::Ok) {
-        close(engine, file, opened.stateid);
+        close(engine, Closing { file: *file, stateid: opened.stateid, user: by.user.clone() });
     }
 }

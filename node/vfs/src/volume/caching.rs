@@ -8,8 +8,8 @@ use std::{
 
 use async_trait::async_trait;
 
-use super::{EntrySink, ListLimits, Object, Volume};
-use crate::{AccessMask, Credentials, FileAttributes, SourceError, Time, remote::OpenPin};
+use super::{Object, Volume};
+use crate::{Credentials, FileAttributes, SourceError, Time, remote::OpenPin};
 
 type Result<T> = std::result::Result<T, SourceError>;
 
@@ -53,28 +53,14 @@ pub trait CachingVolume: Send + Sync {
 
     fn lock_policy(&self) -> LockPolicy;
 
-    /// Asks the source about an object, unless it has been asked since `horizon`.
-    async fn revalidate_after(&self, user: &Credentials, object: &Arc<dyn Object>, horizon: Instant) -> Result<()>;
-
-    /// Whether [`CachingVolume::revalidate_after`] would ask.
-    fn predates(&self, object: &dyn Object, horizon: Instant) -> bool;
-
-    /// Whether calls that may be opens ask the source.
+    /// Whether the policy has checks: opens, and the calls that ask for something, then go to the source.
     fn checks_opens(&self) -> bool;
 
-    /// Asks the source about a directory, if the policy requires that of a GETATTR that `began` then.
-    async fn open_directory(&self, user: &Credentials, dir: &Arc<dyn Object>, began: Instant) -> Result<()>;
+    /// Whether this node can serve all of a file's data without the source.
+    fn has_all_data(&self, file: &dyn Object) -> bool;
 
-    /// As [`Volume::lookup`], for a client's LOOKUP, which may be an open.
-    async fn lookup_for_client(
-        &self,
-        user: &Credentials,
-        dir: &Arc<dyn Object>,
-        name: &[u8],
-    ) -> Result<Arc<dyn Object>>;
-
-    /// The permissions for a READ or WRITE without an open, if they are within the timeout of the file's data.
-    fn data_access_now(&self, user: &Credentials, file: &dyn Object) -> Option<AccessMask>;
+    /// Whether a client's OPEN may be answered only once the file is open at the source.
+    fn needs_open_at_source(&self, file: &dyn Object, writes: bool) -> bool;
 
     /// Revalidates a file for a call that `began` then, and may open it without an OPEN.
     async fn open_statelessly(
@@ -92,16 +78,6 @@ pub trait CachingVolume: Send + Sync {
 
     /// Whether the policy lets this user's client use an object without calls.
     fn may_delegate(&self, user: &Credentials, object: &dyn Object) -> bool;
-
-    /// As [`Volume::read_directory`] with objects.
-    async fn list_statelessly(
-        &self,
-        user: &Credentials,
-        dir: &Arc<dyn Object>,
-        by: Stateless,
-        page: (u64, ListLimits),
-        sink: EntrySink<'_>,
-    ) -> Result<bool>;
 }
 
 /// What an export allows a client.
@@ -125,6 +101,8 @@ pub struct LockPolicy {
     pub needs_source: bool,
     /// They get shared locks during an outage.
     pub serves_stale: bool,
+    /// Their calls after a source lock must revalidate what was cached before it.
+    pub has_horizons: bool,
 }
 
 /// A caller that opens files without an OPEN, and trusts the attributes in any reply.

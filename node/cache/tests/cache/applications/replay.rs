@@ -20,7 +20,7 @@ use forebay_fixtures::{
 use forebay_store::parts::BLOCK;
 use forebay_vfs::{
     SourceError,
-    volume::{Object, Volume, caching::CachingVolume},
+    volume::{Lister, Object, Use, Volume},
 };
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use parking_lot::Mutex;
@@ -119,7 +119,11 @@ impl Job {
     /// The cost includes the prefetching that outlasts the job, except for its time.
     pub async fn through(&self, cached: &Arc<CachedSource>, upstream: &Upstream) -> Cost {
         let (volume, user) = (CachedVolume(cached.clone()), superuser());
-        let top = volume.lookup(&user, &volume.root(&user).await.unwrap(), b"job").await.unwrap();
+        let top = volume
+            .lookup(&user, &volume.root(&user).await.unwrap(), b"job", Use::Attributes.now())
+            .await
+            .unwrap()
+            .object;
         let client = Client { volume, handles: Mutex::new([(".".into(), top)].into()) };
         upstream.take_calls();
         upstream.read_bytes.store(0, Relaxed);
@@ -158,30 +162,25 @@ impl Client {
         let name = name.as_bytes();
         let object = match &call.kind[..] {
             "state" => return Ok(0),
-            "lookup" if volume.checks_opens() => volume.lookup_for_client(user, &self.handle(dir), name).await?,
-            "lookup" => match volume.lookup_now(user, &*self.handle(dir), name) {
-                Some(found) => found?,
-                None => volume.lookup(user, &self.handle(dir), name).await?,
-            },
-            "open" => match volume.lookup_to_open_now(user, &*self.handle(dir), name) {
-                Some(found) => found?.0,
-                None => volume.lookup_to_open(user, &self.handle(dir), name).await?.0,
-            },
+            kind @ ("lookup" | "open") => {
+                let call = if kind == "open" { Use::Open } else { Use::Ask }.now();
+                match volume.lookup_now(user, &*self.handle(dir), name, call) {
+                    Some(found) => found?.object,
+                    None => volume.lookup(user, &self.handle(dir), name, call).await?.object,
+                }
+            }
             _ => self.handle(&call.path),
         };
         self.handles.lock().insert(call.path.clone(), object.clone());
         match &call.kind[..] {
-            "reopen" => volume.refresh_to_open(user, &object).await?,
-            "access" => _ = volume.access(user, &object).await?,
-            "getattr" if object.kind() == forebay_vfs::FileKind::Directory && volume.checks_opens() => {
-                volume.open_directory(user, &object, Instant::now()).await?;
-            }
-            "getattr" => _ = volume.attributes(user, &object).await?,
+            "reopen" => _ = volume.attributes(user, &object, Use::Open.now()).await?,
+            "access" => _ = volume.access(user, &object, Use::Attributes.now()).await?,
+            "getattr" => _ = volume.attributes(user, &object, Use::Ask.now()).await?,
             "list" => self.list(&call.path, &object).await?,
             "read" => {
-                let read = match volume.read_now(&*object, call.offset, call.count as usize) {
+                let read = match volume.read_now(&*object, call.offset, call.count as usize, Use::Data.now()) {
                     Some(read) => read?,
-                    None => volume.read(user, &object, call.offset, call.count as usize).await?,
+                    None => volume.read(user, &object, call.offset, call.count as usize, Use::Data.now()).await?,
                 };
                 return Ok(read.0.len() as u64);
             }
@@ -199,8 +198,10 @@ impl Client {
                 names.push(entry.name);
                 ControlFlow::Continue(())
             };
-            is_complete =
-                self.volume.read_directory(&user, dir, from, (1_000, 1 << 20).into(), true, &mut sink).await?;
+            is_complete = self
+                .volume
+                .read_directory(&user, dir, from, (1_000, 1 << 20).into(), Some(Lister::default()), &mut sink)
+                .await?;
         }
         // The listing's filehandles are no use of their objects.
         let dir = self.volume.0.resolve_now(dir.fsid(), &dir.id().handle).unwrap();

@@ -37,7 +37,7 @@ use forebay_store::{Cache, CacheOptions, ChunkKey};
 use forebay_vfs::{
     delegation::DelegationHost,
     volume::{
-        Object,
+        Object, Use, Volume,
         caching::{CachingVolume, Stateless, StatelessCall, StatelessOpen},
     },
 };
@@ -218,7 +218,7 @@ impl Member {
     pub async fn nfs3_lookup(&self, name: &str) -> u64 {
         let (volume, user, began) = (CachedVolume(self.cached.clone()), superuser(), Instant::now());
         let root: Arc<dyn Object> = self.root.clone();
-        let file = volume.lookup_for_client(&user, &root, name.as_bytes()).await.unwrap();
+        let file = volume.lookup(&user, &root, name.as_bytes(), Use::Ask.now()).await.unwrap().object;
         match volume.open_statelessly(&user, &file, Stateless::Nfs3, StatelessCall::Other, began).await.unwrap() {
             StatelessOpen::Validated(version) => version.size,
             stale => panic!("{stale:?}"),

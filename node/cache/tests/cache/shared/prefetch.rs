@@ -13,7 +13,7 @@ use forebay_fixtures::{apply, superuser};
 use forebay_vfs::{
     DirectoryEntry, EntryObject, FileKind,
     remote::{LookupOptions, LookupTarget, Purpose, RequestContext, SourceCalls as _},
-    volume::{Object, Volume},
+    volume::{Lister, Object, Use, Volume},
 };
 use tokio::time::sleep;
 
@@ -39,9 +39,14 @@ async fn walk(member: &Member) -> BTreeMap<String, u64> {
             }
             ControlFlow::Continue(())
         };
-        assert!(volume.read_directory(&user, &dir, 0, (1_000, 1 << 20).into(), true, &mut sink).await.unwrap());
+        assert!(
+            volume
+                .read_directory(&user, &dir, 0, (1_000, 1 << 20).into(), Some(Lister::default()), &mut sink)
+                .await
+                .unwrap()
+        );
         for name in subdirectories.iter().rev() {
-            stack.push(volume.lookup(&user, &dir, name).await.unwrap());
+            stack.push(volume.lookup(&user, &dir, name, Use::Attributes.now()).await.unwrap().object);
         }
         // The prefetcher runs while a client handles the reply.
         sleep(Duration::from_millis(20)).await;
@@ -83,8 +88,8 @@ async fn beginning_of_a_file_seen_while_it_was_new_is_fetched_once() {
     cluster.upstream.delay_us.store(20_000, Ordering::Relaxed);
     for (member, file) in files {
         let (volume, file) = (CachedVolume(member.cached.clone()), file as Arc<dyn Object>);
-        volume.refresh_to_open(&superuser(), &file).await.unwrap();
-        assert_eq!(volume.read(&superuser(), &file, 0, 1).await.unwrap().0[..], [7]);
+        volume.attributes(&superuser(), &file, Use::Open.now()).await.unwrap();
+        assert_eq!(volume.read(&superuser(), &file, 0, 1, Use::Data.now()).await.unwrap().0[..], [7]);
     }
     let read = cluster.upstream.read_bytes.load(Ordering::Relaxed);
     assert!((1..=1 << 20).contains(&read), "{read} bytes of the first chunk");
@@ -100,7 +105,7 @@ async fn nodes_that_prefetch_the_same_files_share_the_owners_request() {
     cluster.upstream.delay_us.store(20_000, Ordering::Relaxed);
     let (ctx, targets) =
         (RequestContext { user: superuser(), purpose: Purpose::Ahead }, [LookupTarget::Object(file.id())]);
-    let options = LookupOptions { access: true, read: SIZE, open: false };
+    let options = LookupOptions { access: true, read: SIZE, open: false, recalls: false };
     let peers = cluster.members.values().filter(|member| member.coherence.route(file.cluster_key()) != Route::Mine);
     let prefetches = peers.map(|member| member.cached.remote().lookup_attributes_many(&ctx, &targets, options));
     for replies in futures_util::future::join_all(prefetches).await {

@@ -11,7 +11,7 @@ use forebay_fixtures::{HANG_TIMEOUT, apply, superuser};
 use forebay_vfs::{
     Credentials, NewObject, SeekWhat, SetAttributes, SourceError,
     volume::{
-        FileAt, NameIn, Object, Volume,
+        FileAt, Lister, NameIn, Object, Use, Volume,
         caching::{CachingVolume, Client, Stateless, StatelessCall},
     },
 };
@@ -49,7 +49,7 @@ async fn open_by_getattr(volume: &dyn Volume, file: &Arc<dyn Object>) {
 async fn walk(member: &Member, path: &str) -> Result<Arc<dyn Object>, SourceError> {
     let mut object: Arc<dyn Object> = member.root.clone();
     for name in path.split('/') {
-        object = volume(member).lookup(&superuser(), &object, name.as_bytes()).await?;
+        object = volume(member).lookup(&superuser(), &object, name.as_bytes(), Use::Attributes.now()).await?.object;
     }
     Ok(object)
 }
@@ -57,10 +57,10 @@ async fn walk(member: &Member, path: &str) -> Result<Arc<dyn Object>, SourceErro
 /// Opens a file by its filehandle and reads as many bytes as its size says, as a kernel does.
 async fn cat(member: &Member, file: &Arc<dyn Object>) -> Result<Vec<u8>, SourceError> {
     let (volume, user, mut all) = (volume(member), superuser(), Vec::new());
-    volume.refresh_to_open(&user, file).await?;
-    let size = volume.attributes(&user, file).await?.size as usize;
+    volume.attributes(&user, file, Use::Open.now()).await?;
+    let size = volume.attributes(&user, file, Use::Attributes.now()).await?.size as usize;
     while all.len() < size {
-        let (bytes, _) = volume.read(&user, file, all.len() as u64, MIB.min(size - all.len())).await?;
+        let (bytes, _) = volume.read(&user, file, all.len() as u64, MIB.min(size - all.len()), Use::Data.now()).await?;
         assert!(!bytes.is_empty(), "the file ends at {} of {size}", all.len());
         all.extend_from_slice(&bytes);
     }
@@ -96,7 +96,11 @@ async fn list(member: &Member, dir: &Arc<dyn Object>) -> Result<Vec<String>, Sou
         }
         ControlFlow::Continue(())
     };
-    assert!(volume(member).read_directory(&superuser(), dir, 0, (100, MIB).into(), true, &mut sink).await?);
+    assert!(
+        volume(member)
+            .read_directory(&superuser(), dir, 0, (100, MIB).into(), Some(Lister::default()), &mut sink)
+            .await?
+    );
     listed.sort();
     Ok(listed)
 }
@@ -124,10 +128,10 @@ async fn removed_directory_that_the_source_keeps_for_an_open_file_is_stale() {
                 swap(&cluster, &current, "next");
 
                 let result = match call {
-                    "lookup" => volume.lookup(&user, &dir, b"library").await.map(drop),
-                    "open" => volume.lookup_to_open(&user, &dir, b"library").await.map(drop),
+                    "lookup" => volume.lookup(&user, &dir, b"library", Use::Attributes.now()).await.map(drop),
+                    "open" => volume.lookup(&user, &dir, b"library", Use::Open.now()).await.map(drop),
                     "list" => list(member, &dir).await.map(drop),
-                    "attributes" => volume.attributes_at_source(&user, &dir).await.map(drop),
+                    "attributes" => volume.attributes(&user, &dir, Use::Exact.now()).await.map(drop),
                     "create" => volume.create(&user, &dir, b"log", true, &set).await.map(drop),
                     "link" => volume.link(&user, &walk(member, "file").await.unwrap(), &dir, b"link").await.map(drop),
                     _ => volume.make(&user, &dir, b"logs", &NewObject::Directory, &set).await.map(drop),
@@ -155,7 +159,7 @@ async fn vanished_directory_repairs_the_path_although_a_client_has_mutated_it() 
             assert_eq!(refused.map(drop), Err(SourceError::Errno(libc::EEXIST)));
             swap(&cluster, &current, "next");
 
-            assert_eq!(volume.attributes(&superuser(), &dir).await, Err(SourceError::Stale));
+            assert_eq!(volume.attributes(&superuser(), &dir, Use::Attributes.now()).await, Err(SourceError::Stale));
             let file = walk(member, &format!("{current}/bin/tool")).await.unwrap();
             assert_eq!(cat(member, &file).await.unwrap(), b"new", "{current} of {nodes}");
         }
@@ -214,16 +218,16 @@ async fn file_that_was_opened_after_its_removal_stays_readable_until_it_is_close
             cat(member, &file).await.unwrap();
             replace(&cluster, &name, b"new");
 
-            volume.refresh_to_open(&user, &file).await.unwrap();
-            let pin = volume.keep_open(&user, &file).await.unwrap();
+            volume.attributes(&user, &file, Use::Open.now()).await.unwrap();
+            let pin = volume.keep_open(&user, &file).await.unwrap().unwrap();
             cluster.members.values().for_each(|member| member.cached.expire_metadata());
-            assert_eq!(volume.attributes_at_source(&user, &file).await, Err(SourceError::Stale));
+            assert_eq!(volume.attributes(&user, &file, Use::Exact.now()).await.map(|it| it.links), Ok(0));
             assert!(volume.resolve_now(file.fsid(), &file.id().handle).is_some());
-            assert_eq!(volume.attributes(&user, &file).await.unwrap().size, 3);
-            assert_eq!(volume.read(&user, &file, 0, 3).await.unwrap().0, "old", "{name} of {nodes}");
+            assert_eq!(volume.attributes(&user, &file, Use::Attributes.now()).await.unwrap().size, 3);
+            assert_eq!(volume.read(&user, &file, 0, 3, Use::Data.now()).await.unwrap().0, "old", "{name} of {nodes}");
             assert_eq!(cat(member, &walk(member, &name).await.unwrap()).await.unwrap(), b"new");
             drop(pin);
-            assert_eq!(volume.read(&user, &file, 0, 3).await, Err(SourceError::Stale));
+            assert_eq!(volume.read(&user, &file, 0, 3, Use::Data.now()).await, Err(SourceError::Stale));
         }
     }
 }
@@ -237,13 +241,13 @@ async fn replaced_file_does_not_expire_other_directories() {
         let member = cluster.node(1);
         let (tools, assets) = (walk(member, "tools").await.unwrap(), walk(member, "assets").await.unwrap());
         list(member, &tools).await.unwrap();
-        volume(member).attributes(&superuser(), &assets).await.unwrap();
+        volume(member).attributes(&superuser(), &assets, Use::Attributes.now()).await.unwrap();
         let file = walk(member, "tools/tool").await.unwrap();
         walk(cluster.node(nodes), "tools/tool").await.unwrap();
         replace(&cluster, "tools/tool", b"new");
 
         assert_eq!(cat(member, &file).await, Err(SourceError::Stale));
-        assert!(volume(member).attributes_now(&*assets).is_some(), "of {nodes}");
+        assert!(volume(member).attributes_now(&*assets, Use::Attributes.now()).is_some(), "of {nodes}");
         for member in cluster.members.values() {
             assert_ne!(walk(member, "tools/tool").await.unwrap().id(), file.id(), "{:?} of {nodes}", member.id);
         }
@@ -270,8 +274,9 @@ async fn cached_listing_of_a_removed_directory_has_the_old_names() {
             cluster.files.put("next/newer", b"");
             swap(&cluster, &current, "next");
             let mut is_full = |_| ControlFlow::Break(());
-            let listed =
-                volume(member).read_directory(&superuser(), &dir, 0, (100, MIB).into(), true, &mut is_full).await;
+            let listed = volume(member)
+                .read_directory(&superuser(), &dir, 0, (100, MIB).into(), Some(Lister::default()), &mut is_full)
+                .await;
             assert_eq!(listed, Err(SourceError::Stale), "{current} of {nodes}");
         }
     }
@@ -302,7 +307,7 @@ async fn partly_cached_file_is_opened_at_its_new_version() {
                 let name = format!("{size} at {}", reader.id.0);
                 cluster.files.put(&name, vec![b'o'; 3 * MIB]);
                 let file = walk(reader, &name).await.unwrap();
-                volume(reader).read(&superuser(), &file, 0, 100).await.unwrap();
+                volume(reader).read(&superuser(), &file, 0, 100, Use::Data.now()).await.unwrap();
                 cluster.files.put(&name, vec![b'n'; size]);
                 assert!(cat(reader, &file).await.unwrap() == vec![b'n'; size], "{name} of {nodes}");
             }
@@ -334,7 +339,7 @@ async fn seek_does_not_report_the_holes_of_another_version() {
         cluster.files.edit("image", |content| [0, 2 * MIB as u64].into_iter().for_each(|size| content.truncate(size)));
 
         let data = volume(member).seek(&user, FileAt { file: &file, offset: 0 }, SeekWhat::Data).await.unwrap();
-        let (bytes, _) = volume(member).read(&user, &file, 0, 1).await.unwrap();
+        let (bytes, _) = volume(member).read(&user, &file, 0, 1, Use::Data.now()).await.unwrap();
         assert!(data == Some(0) || bytes[0] == 0, "a hole is reported where READ returns data");
     }
 }
@@ -348,12 +353,16 @@ async fn cached_refusal_does_not_block_a_write_that_the_source_allows() {
         let mut files = Vec::new();
         for member in cluster.members.values() {
             let file = walk(member, "shared").await.unwrap();
-            assert!(!volume(member).access(&user, &file).await.unwrap().write);
+            assert!(!volume(member).access(&user, &file, Use::Attributes.now()).await.unwrap().write);
             files.push((member, file));
         }
         cluster.files.chmod("shared", 0o666);
         for (member, file) in files {
-            assert!(volume(member).access_to_write(&user, &file).await.unwrap().write, "{:?} of {nodes}", member.id);
+            assert!(
+                volume(member).access(&user, &file, Use::OpenToWrite.now()).await.unwrap().write,
+                "{:?} of {nodes}",
+                member.id
+            );
         }
     }
 }
@@ -405,7 +414,11 @@ async fn calls_of_writers(cluster: &Cluster) -> std::collections::BTreeMap<&'sta
         cluster.upstream.take_calls();
         for member in cluster.members.values() {
             let writer = volume(member).view(Client::Writer);
-            let file = writer.lookup(&superuser(), &(member.root.clone() as _), b"file").await.unwrap();
+            let file = writer
+                .lookup(&superuser(), &(member.root.clone() as _), b"file", Use::Attributes.now())
+                .await
+                .unwrap()
+                .object;
             open_by_getattr(&*writer, &file).await;
             cat(member, &file).await.unwrap();
         }
@@ -427,7 +440,7 @@ async fn nodes_share_revalidations_however_slow_the_source() {
         tokio::time::sleep(Duration::from_secs(3)).await;
         let opens = cluster.members.values().map(async |member| {
             let (volume, root) = (volume(member), member.root.clone() as _);
-            volume.attributes(&superuser(), &root).await.unwrap();
+            volume.attributes(&superuser(), &root, Use::Attributes.now()).await.unwrap();
         });
         futures_util::future::join_all(opens).await;
         cluster.upstream.take_calls()

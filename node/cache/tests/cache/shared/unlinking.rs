@@ -11,7 +11,7 @@ use forebay_fixtures::{apply, superuser};
 use forebay_vfs::{
     SourceError,
     remote::DirectoryChange,
-    volume::{Basis, NameIn, Object, Volume, caching::CachingVolume},
+    volume::{Basis, NameIn, Object, Use, Volume},
 };
 use tokio::time::sleep;
 
@@ -45,7 +45,7 @@ async fn on_each_node_under(consistency: Consistency, test: impl AsyncFn(&Cluste
 /// A client's LOOKUP in the root, whatever its result.
 async fn look_up(member: &Member, name: &str) {
     let root: Arc<dyn Object> = member.root.clone();
-    let _ = CachedVolume(member.cached.clone()).lookup_for_client(&superuser(), &root, name.as_bytes()).await;
+    let _ = CachedVolume(member.cached.clone()).lookup(&superuser(), &root, name.as_bytes(), Use::Ask.now()).await;
 }
 
 /// Renames `old` in the root, or removes it if there is no new name.
@@ -136,8 +136,8 @@ async fn directory_needs_no_request_between_the_mutations_of_one_node() {
         for number in 0..10 {
             change(member, &number.to_string(), None, Basis::Expectation).await.unwrap();
             sleep(Duration::from_millis(50)).await;
-            volume.attributes(&superuser(), &root).await.unwrap();
-            assert_eq!(volume.acl(&superuser(), &root).await, Err(SourceError::UNSUPPORTED));
+            volume.attributes(&superuser(), &root, Use::Attributes.now()).await.unwrap();
+            assert_eq!(volume.acl(&superuser(), &root, Use::Attributes.now()).await, Err(SourceError::UNSUPPORTED));
         }
         assert_eq!(cluster.upstream.take_calls(), [("acl", 1), ("remove", 10)].into());
     })

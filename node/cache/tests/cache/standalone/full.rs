@@ -9,7 +9,7 @@ use bytes::Bytes;
 use forebay_cache::{CachedFile, CachedOptions, CachedVolume, Consistency, Policy};
 use forebay_fixtures::{apply, in_virtual_time, model::Content, superuser};
 use forebay_store::{Cache, CacheOptions, parts::BLOCK};
-use forebay_vfs::volume::{Object, Volume};
+use forebay_vfs::volume::{Object, Use, Volume};
 
 use crate::standalone::Bench;
 
@@ -102,9 +102,14 @@ async fn random_opens_of_cold_files_stop_wasting_the_source() {
         take_fetched(&bench);
         for file in part {
             let mut object: Arc<dyn Object> = bench.root.clone();
-            object = volume.lookup(&user, &object, format!("d{}", file / 100).as_bytes()).await.unwrap();
-            object = volume.lookup_to_open(&user, &object, format!("f{file}").as_bytes()).await.unwrap().0;
-            volume.read(&user, &object, 0, SIZE as usize).await.unwrap();
+            object = volume
+                .lookup(&user, &object, format!("d{}", file / 100).as_bytes(), Use::Attributes.now())
+                .await
+                .unwrap()
+                .object;
+            object =
+                volume.lookup(&user, &object, format!("f{file}").as_bytes(), Use::Open.now()).await.unwrap().object;
+            volume.read(&user, &object, 0, SIZE as usize, Use::Data.now()).await.unwrap();
         }
     }
     let ratio = take_fetched(&bench) as f64 / (800 * SIZE) as f64;
@@ -124,10 +129,10 @@ async fn useful_read_ahead_does_not_pay_for_wrong_guesses_in_a_cache_with_room()
     let (volume, user, mut order) = (CachedVolume(bench.cached.clone()), superuser(), (0..20_000).collect::<Vec<_>>());
     let read = async |directory: String, name: String, size: u64| {
         let mut object: Arc<dyn Object> = bench.root.clone();
-        object = volume.lookup(&user, &object, directory.as_bytes()).await.unwrap();
-        object = volume.lookup_to_open(&user, &object, name.as_bytes()).await.unwrap().0;
+        object = volume.lookup(&user, &object, directory.as_bytes(), Use::Attributes.now()).await.unwrap().object;
+        object = volume.lookup(&user, &object, name.as_bytes(), Use::Open.now()).await.unwrap().object;
         for offset in (0..size).step_by(MIB as usize) {
-            volume.read(&user, &object, offset, MIB as usize).await.unwrap();
+            volume.read(&user, &object, offset, MIB as usize, Use::Data.now()).await.unwrap();
         }
     };
     fastrand::Rng::with_seed(1).shuffle(&mut order);
@@ -153,9 +158,10 @@ async fn sequential_readers_do_not_pay_for_first_chunks_that_opens_leave_unread(
         let dir = bench.lookup(&format!("d{file}")).await.unwrap();
         bench.cached.lookup(&user, &dir, b"f").await.unwrap();
         let dir: Arc<dyn Object> = dir;
-        let object = volume.lookup_to_open(&user, &dir, b"f").await.unwrap().0;
+        let object = volume.lookup(&user, &dir, b"f", Use::Open.now()).await.unwrap().object;
         for index in if file % 2 == 0 { 0..32 } else { 9..10 } {
-            read += volume.read(&user, &object, index * MIB, MIB as usize).await.unwrap().0.len() as u64;
+            read +=
+                volume.read(&user, &object, index * MIB, MIB as usize, Use::Data.now()).await.unwrap().0.len() as u64;
         }
     }
     let wasted = (take_fetched(&bench) - read) / MIB;
@@ -178,9 +184,13 @@ async fn opens_for_headers_do_not_prefetch_the_first_chunks_of_all_siblings() {
     let (volume, user, root): (_, _, Arc<dyn Object>) =
         (CachedVolume(bench.cached.clone()), superuser(), bench.root.clone());
     for file in 0..200 {
-        let dir = volume.lookup(&user, &root, format!("d{}", file / 100).as_bytes()).await.unwrap();
-        let object = volume.lookup_to_open(&user, &dir, format!("f{file}").as_bytes()).await.unwrap().0;
-        volume.read(&user, &object, 0, 16 << 10).await.unwrap();
+        let dir = volume
+            .lookup(&user, &root, format!("d{}", file / 100).as_bytes(), Use::Attributes.now())
+            .await
+            .unwrap()
+            .object;
+        let object = volume.lookup(&user, &dir, format!("f{file}").as_bytes(), Use::Open.now()).await.unwrap().object;
+        volume.read(&user, &object, 0, 16 << 10, Use::Data.now()).await.unwrap();
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let ratio = take_fetched(&bench) / (200 * (16 << 10));

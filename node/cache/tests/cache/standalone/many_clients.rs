@@ -20,7 +20,7 @@ use forebay_sources::{
 };
 use forebay_vfs::{
     Credentials, NewObject, SeekWhat, SetAttributes, SourceError,
-    volume::{FileAt, Volume},
+    volume::{FileAt, Lister, Use, Volume},
 };
 use futures_util::future::join_all;
 use tokio::time::sleep;
@@ -56,33 +56,36 @@ impl Farm {
     }
 
     async fn find(&self, name: &str) -> File {
-        self.volume.lookup(&superuser(), &self.root, name.as_bytes()).await.unwrap()
+        self.volume.lookup(&superuser(), &self.root, name.as_bytes(), Use::Attributes.now()).await.unwrap().object
     }
 
     /// Makes one read-only call. `object` is the link for "readlink", and otherwise the file.
     async fn call(&self, call: &str, who: &Credentials, object: &File) -> Result<(), SourceError> {
         let Self { volume, root, .. } = self;
         match call {
-            "lookup" => volume.lookup(who, root, b"file").await.map(drop),
-            "lookup of a missing name" => volume.lookup(who, root, b"missing").await.map(drop),
-            "open by name" => volume.lookup_to_open(who, root, b"file").await.map(drop),
-            "open of a missing name" => volume.lookup_to_open(who, root, b"missing").await.map(drop),
-            "open by handle" => volume.refresh_to_open(who, object).await,
-            "open for writing" => volume.refresh_to_write(who, object).await,
+            "lookup" => volume.lookup(who, root, b"file", Use::Attributes.now()).await.map(drop),
+            "lookup of a missing name" => volume.lookup(who, root, b"missing", Use::Attributes.now()).await.map(drop),
+            "open by name" => volume.lookup(who, root, b"file", Use::Open.now()).await.map(drop),
+            "open of a missing name" => volume.lookup(who, root, b"missing", Use::Open.now()).await.map(drop),
+            "open by handle" => volume.attributes(who, object, Use::Open.now()).await.map(drop),
+            "open for writing" => volume.attributes(who, object, Use::OpenToWrite.now()).await.map(drop),
             "putfh" => volume.resolve(who, object.fsid(), &object.id().handle).await.map(drop),
-            "access" => volume.access(who, object).await.map(drop),
-            "getattr" => volume.attributes(who, object).await.map(drop),
-            "getattr at the source" => volume.attributes_at_source(who, object).await.map(drop),
-            "read" => volume.read(who, object, 0, SIZE).await.map(drop),
+            "access" => volume.access(who, object, Use::Attributes.now()).await.map(drop),
+            "getattr" => volume.attributes(who, object, Use::Attributes.now()).await.map(drop),
+            "getattr at the source" => volume.attributes(who, object, Use::Exact.now()).await.map(drop),
+            "read" => volume.read(who, object, 0, SIZE, Use::Data.now()).await.map(drop),
             "readlink" => volume.read_link(who, object).await.map(drop),
             "readdir" => {
                 let mut sink = |_| ControlFlow::Continue(());
-                volume.read_directory(who, root, 0, (100, 8192).into(), true, &mut sink).await.map(drop)
+                volume
+                    .read_directory(who, root, 0, (100, 8192).into(), Some(Lister::default()), &mut sink)
+                    .await
+                    .map(drop)
             }
             "statfs" => volume.space(who, root).await.map(drop),
             "seek" => volume.seek(who, FileAt { file: object, offset: 0 }, SeekWhat::Hole).await.map(drop),
-            "getxattr" => volume.xattr_get(who, object, b"name").await.map(drop),
-            "listxattrs" => volume.xattr_list(who, object).await.map(drop),
+            "getxattr" => volume.xattr_get(who, object, b"name", Use::Attributes.now()).await.map(drop),
+            "listxattrs" => volume.xattr_list(who, object, Use::Attributes.now()).await.map(drop),
             _ => unreachable!("{call}"),
         }
     }
@@ -182,8 +185,8 @@ async fn any_number_of_users_keep_their_own_permissions_until_the_file_changes()
     sleep(Duration::from_secs(3)).await;
     let readers = async || {
         let may_read = async |uid| {
-            let (file, _) = farm.volume.lookup_to_open(&user(uid), &farm.root, b"file").await.unwrap();
-            farm.volume.access(&user(uid), &file).await.unwrap().read.then_some(uid)
+            let file = farm.volume.lookup(&user(uid), &farm.root, b"file", Use::Open.now()).await.unwrap().object;
+            farm.volume.access(&user(uid), &file, Use::Attributes.now()).await.unwrap().read.then_some(uid)
         };
         join_all((1..=500).map(may_read)).await.into_iter().flatten().collect::<Vec<_>>()
     };

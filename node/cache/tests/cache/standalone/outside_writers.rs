@@ -7,7 +7,10 @@ use forebay_cache::{CachedOptions, CachedVolume, Consistency, Policy};
 use forebay_fixtures::{apply, model::Content, superuser};
 use forebay_vfs::{
     SetAttributes, SourceError,
-    volume::caching::{CachingVolume as _, Client},
+    volume::{
+        Use,
+        caching::{CachingVolume as _, Client},
+    },
 };
 use tokio::time::sleep;
 
@@ -131,10 +134,10 @@ async fn writer_cannot_open_a_replaced_file_by_handle_after_a_second() {
     bench.files.put("next", "new");
     sleep(Duration::from_secs(100)).await;
     let (writer, user) = (CachedVolume(bench.cached.clone()).view(Client::Writer), superuser());
-    let file = writer.lookup_to_open(&user, &writer.root(&user).await.unwrap(), b"log").await.unwrap().0;
+    let file = writer.lookup(&user, &writer.root(&user).await.unwrap(), b"log", Use::Open.now()).await.unwrap().object;
     bench.files.rename("next", "log");
     sleep(Duration::from_millis(1_100)).await;
-    assert_eq!(writer.refresh_to_open(&user, &file).await, Err(SourceError::Stale));
+    assert_eq!(writer.attributes(&user, &file, Use::Open.now()).await, Err(SourceError::Stale));
 }
 
 #[apply(in_virtual_time)]

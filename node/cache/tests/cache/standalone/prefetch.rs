@@ -11,7 +11,7 @@ use forebay_fixtures::{apply, superuser, user};
 use forebay_store::parts::BLOCK;
 use forebay_vfs::{
     Credentials, FileKind, SourceError,
-    volume::{Object, Volume},
+    volume::{Lister, Object, Use, Volume},
 };
 
 use crate::standalone::Bench;
@@ -51,9 +51,9 @@ impl Client {
     async fn lookup(&self, path: &str) -> Result<Arc<dyn Object>, SourceError> {
         let mut object: Arc<dyn Object> = self.bench.root.clone();
         for name in path.split_terminator('/').map(str::as_bytes) {
-            object = match self.volume.lookup_now(&self.user, &*object, name) {
-                Some(found) => found?,
-                None => self.volume.lookup(&self.user, &object, name).await?,
+            object = match self.volume.lookup_now(&self.user, &*object, name, Use::Attributes.now()) {
+                Some(found) => found?.object,
+                None => self.volume.lookup(&self.user, &object, name, Use::Attributes.now()).await?.object,
             };
         }
         Ok(object)
@@ -61,19 +61,20 @@ impl Client {
 
     async fn stat(&self, path: &str) -> Result<u64, SourceError> {
         let object = self.lookup(path).await?;
-        match self.volume.attributes_now(&*object) {
+        match self.volume.attributes_now(&*object, Use::Attributes.now()) {
             Some(attributes) => Ok(attributes?.size),
-            None => Ok(self.volume.attributes(&self.user, &object).await?.size),
+            None => Ok(self.volume.attributes(&self.user, &object, Use::Attributes.now()).await?.size),
         }
     }
 
     async fn cat(&self, path: &str) -> Result<String, SourceError> {
         let (dir, name) = path.rsplit_once('/').unwrap();
-        let (file, _) = self.volume.lookup_to_open(&self.user, &self.lookup(dir).await?, name.as_bytes()).await?;
-        if !self.volume.access(&self.user, &file).await?.read {
+        let file =
+            self.volume.lookup(&self.user, &self.lookup(dir).await?, name.as_bytes(), Use::Open.now()).await?.object;
+        if !self.volume.access(&self.user, &file, Use::Attributes.now()).await?.read {
             return Err(SourceError::Errno(libc::EACCES));
         }
-        let (bytes, _) = self.volume.read(&self.user, &file, 0, 1 << 20).await?;
+        let (bytes, _) = self.volume.read(&self.user, &file, 0, 1 << 20, Use::Data.now()).await?;
         Ok(String::from_utf8(bytes.to_vec()).unwrap())
     }
 
@@ -92,7 +93,10 @@ impl Client {
         };
         let dir = self.lookup(path).await.unwrap();
         assert!(
-            self.volume.read_directory(&self.user, &dir, 0, (1_000, 1 << 20).into(), true, &mut sink).await.unwrap()
+            self.volume
+                .read_directory(&self.user, &dir, 0, (1_000, 1 << 20).into(), Some(Lister::default()), &mut sink)
+                .await
+                .unwrap()
         );
         entries
     }
@@ -316,8 +320,8 @@ async fn attributes_in_steady_use_are_refreshed_until_the_use_stops() {
     client.calls().await;
     let began = Instant::now();
     while began.elapsed() < TIMEOUT * 3 / 2 {
-        client.volume.attributes(&client.user, &file).await.unwrap();
-        client.volume.attributes_now(&*file).unwrap().unwrap();
+        client.volume.attributes(&client.user, &file, Use::Attributes.now()).await.unwrap();
+        client.volume.attributes_now(&*file, Use::Attributes.now()).unwrap().unwrap();
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     assert_eq!(client.calls().await, (0, 1));
@@ -334,10 +338,17 @@ async fn file_that_keeps_changing_is_not_fetched_beyond_what_is_read() {
         client.bench.files.put("large", vec![round; 8 << 20]);
         client.bench.settle().await;
         client.bench.upstream.read_bytes.store(0, Ordering::Relaxed);
-        let (file, _) =
-            client.volume.lookup_to_open(&client.user, &client.lookup("").await.unwrap(), b"large").await.unwrap();
+        let file = client
+            .volume
+            .lookup(&client.user, &client.lookup("").await.unwrap(), b"large", Use::Open.now())
+            .await
+            .unwrap()
+            .object;
         for offset in [6 * MIB, 3 * MIB] {
-            assert_eq!(client.volume.read(&client.user, &file, offset, 1).await.unwrap().0[..], [round]);
+            assert_eq!(
+                client.volume.read(&client.user, &file, offset, 1, Use::Data.now()).await.unwrap().0[..],
+                [round]
+            );
         }
         client.calls().await;
         let blocks = client.bench.upstream.read_bytes.load(Ordering::Relaxed) / BLOCK;
@@ -355,10 +366,10 @@ async fn beginning_that_was_not_read_is_not_prefetched_for_later_versions() {
         for _ in 0..2 {
             client.bench.settle().await;
             let file = client.lookup("large").await.unwrap();
-            client.volume.refresh_to_open(&client.user, &file).await.unwrap();
+            client.volume.attributes(&client.user, &file, Use::Open.now()).await.unwrap();
         }
         client.bench.settle().await;
-        client.volume.refresh_to_open(&client.user, &client.lookup("large").await.unwrap()).await.unwrap();
+        client.volume.attributes(&client.user, &client.lookup("large").await.unwrap(), Use::Open.now()).await.unwrap();
         client.calls().await;
         unread += client.bench.upstream.read_bytes.swap(0, Ordering::Relaxed).min(1);
     }
@@ -409,7 +420,7 @@ async fn waits_are_attributed_to_their_cause() {
     for (pause, cause) in [(Duration::from_secs(1), "mutation"), (TIMEOUT, "expired")] {
         grown();
         tokio::time::sleep(pause).await;
-        client.volume.attributes(&client.user, &file).await.unwrap();
+        client.volume.attributes(&client.user, &file, Use::Attributes.now()).await.unwrap();
         assert_eq!(grown(), [cause], "only a recent write makes a revalidation a mutation");
     }
 }

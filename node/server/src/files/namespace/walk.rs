@@ -3,7 +3,7 @@ use std::sync::{Arc, Weak, atomic::Ordering};
 
 use async_trait::async_trait;
 use forebay_proto::nfs4::Status;
-use forebay_vfs::{SourceError, referral::Referral};
+use forebay_vfs::{SourceError, referral::Referral, volume::Use};
 
 use super::{Namespace, Node};
 use crate::files::{
@@ -148,9 +148,7 @@ impl Namespace {
         if self.may_cross(&node.export, name) {
             return None;
         }
-        let file = match node.lookup_now(caller, name)? {
-            // The client may open the object by its filehandle, without naming it again.
-            Ok(_) if node.checking_cache().is_some() => return None,
+        let file = match node.lookup_now(&node.credentials(caller), name, Use::Ask.now())?.map(|found| found.object) {
             Ok(file) if !node.export.may_enter_now(file.fsid(), caller) => return None,
             Ok(file) => file,
             Err(SourceError::MOVED) => return None,
@@ -187,7 +185,8 @@ impl Namespace {
                 false => None,
             };
             if let Some(child) = child.as_ref().filter(|child| self.tree().is_mount_point(child)) {
-                if authority != Authority::MountDaemon && !dir.access(caller).await?.execute {
+                if authority != Authority::MountDaemon && !dir.access_for(caller, Use::Attributes.now()).await?.execute
+                {
                     return Err(Status::Access);
                 }
                 return match child {
@@ -201,7 +200,7 @@ impl Namespace {
             }
             let found = match authority {
                 Authority::Caller => dir.lookup(caller, name).await,
-                Authority::Client => dir.lookup_for_client(caller, name).await,
+                Authority::Client => dir.lookup_for(caller, name, Use::Ask.now()).await.map(|found| found.object),
                 Authority::MountDaemon => Box::pin(dir.lookup_unsquashed(name)).await,
             };
             match (found, child) {

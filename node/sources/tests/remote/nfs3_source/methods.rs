@@ -127,7 +127,7 @@ async fn names(bench: &Bench) {
     assert_eq!(source.link(&by, &file, &dir, b"link").await.unwrap_err(), EEXIST);
     let (from, to) = source.rename(&by, (&dir, b"link"), (&root, b"moved")).await.unwrap();
     assert!(from.attributes.unwrap().kind == FileKind::Directory && to.after > 0);
-    let want = LookupOptions { access: true, read: 100, open: false };
+    let want = LookupOptions { access: true, read: 100, open: false, recalls: false };
     let result = source.lookup_attributes(&by, &name(root, "moved"), want).await.unwrap();
     assert_eq!(result.directory.unwrap().kind, FileKind::Directory);
     let object = result.object.unwrap();
@@ -176,7 +176,7 @@ async fn lists(bench: &Bench) {
     let mut targets: Vec<_> = listed.iter().map(|(listed, _)| name(root, listed)).collect();
     targets.push(name(root, "none"));
     let result = source
-        .lookup_attributes_many(&by, &targets, LookupOptions { access: true, read: 10, open: false })
+        .lookup_attributes_many(&by, &targets, LookupOptions { access: true, read: 10, open: false, recalls: false })
         .await
         .unwrap();
     for ((name, id), result) in listed.iter().zip(&result) {
@@ -212,7 +212,11 @@ async fn cached_attributes_save_round_trips() {
     assert_eq!(since(), 1, "only LOOKUP, since the root's attributes are cached");
     bench
         .source
-        .lookup_attributes(&by, &name(root, "n1"), LookupOptions { access: true, read: 100, open: false })
+        .lookup_attributes(
+            &by,
+            &name(root, "n1"),
+            LookupOptions { access: true, read: 100, open: false, recalls: false },
+        )
         .await
         .unwrap();
     assert_eq!(since(), 3, "LOOKUP, ACCESS, READ");

@@ -64,7 +64,7 @@ async fn read_data_is_never_older_than_its_attributes() {
                 (read.attributes, read.data)
             } else {
                 let target = LookupTarget::Name(root, Bytes::from_static(b"file"));
-                let want = LookupOptions { access: true, read: 500, open: false };
+                let want = LookupOptions { access: true, read: 500, open: false, recalls: false };
                 let object = bench.source.lookup_attributes(&by, &target, want).await.unwrap().object.unwrap();
                 (object.attributes, object.data.unwrap())
             };
@@ -154,7 +154,11 @@ async fn read_does_not_return_outdated_cached_attributes() {
     bench.server.tree.lock().overwrite(id, &pattern(9));
     let result = bench
         .source
-        .lookup_attributes(&by, &LookupTarget::Object(file), LookupOptions { access: true, read: 100, open: false })
+        .lookup_attributes(
+            &by,
+            &LookupTarget::Object(file),
+            LookupOptions { access: true, read: 100, open: false, recalls: false },
+        )
         .await
         .unwrap();
     let object = result.object.unwrap();

@@ -110,7 +110,7 @@ async fn names(source: &Nfs3Source, dir: ObjectId, file: ObjectId) {
     let null = NewObject::CharDevice { major: 1, minor: 3 };
     println!("device: {:?}", source.make(&by, &dir, b"null", &null, &none).await.map(|made| made.object.attributes));
     let _ = source.remove(&by, &dir, b"null").await;
-    let want = LookupOptions { access: true, read: 100, open: false };
+    let want = LookupOptions { access: true, read: 100, open: false, recalls: false };
     let result = source.lookup_attributes(&by, &LookupTarget::Name(dir, "moved".into()), want).await.unwrap();
     println!(
         "look: {:?} {:?}",
@@ -180,7 +180,7 @@ async fn listing(source: &Nfs3Source, dir: ObjectId) {
     let targets: Vec<_> = listed.iter().map(|(name, _)| LookupTarget::Name(dir, name.clone().into())).collect();
     let (before, begun) = (source.counters().snapshot().round_trips, Instant::now());
     let result = source
-        .lookup_attributes_many(&by, &targets, LookupOptions { access: true, read: 4096, open: false })
+        .lookup_attributes_many(&by, &targets, LookupOptions { access: true, read: 4096, open: false, recalls: false })
         .await
         .unwrap();
     let calls = source.counters().snapshot().round_trips - before;

@@ -144,7 +144,7 @@ async fn jukebox_replies_are_retried() {
     assert!(xids.windows(2).all(|pair| pair[0] != pair[1]), "each retry after JUKEBOX has a new XID: {xids:?}");
     // A lookup includes file data only if the server can return it at once.
     bench.server.knobs.lock().jukebox.insert(Read::NUMBER, 1000);
-    let want = LookupOptions { access: true, read: 10, open: false };
+    let want = LookupOptions { access: true, read: 10, open: false, recalls: false };
     let result =
         source.lookup_attributes(&by, &LookupTarget::Name(root, Bytes::from_static(b"file")), want).await.unwrap();
     assert_eq!(result.object.unwrap().data, None);

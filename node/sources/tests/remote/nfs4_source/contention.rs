@@ -1,11 +1,14 @@
 //! Calls that compete for slots or share a COMPOUND do not fail each other, and mutations fit a small reply cache.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::SeqCst},
+};
 
 use bytes::Bytes;
 use forebay_fixtures::link::{Link, by_record};
 use forebay_proto::{
-    nfs4::{CompoundHeader, Op, Status},
+    nfs4::{CompoundHeader, FileHandle, Op, Status},
     rpc::Call,
     xdr::{Reader, Xdr},
 };
@@ -21,7 +24,7 @@ use crate::{
     nfs4_source::{Bench, connect_to, user, wait_until_up},
 };
 
-const ACCESS: LookupOptions = LookupOptions { access: true, read: 0, open: false };
+const ACCESS: LookupOptions = LookupOptions { access: true, read: 0, open: false, recalls: false };
 
 /// Creates files that only root may read.
 async fn private_files(bench: &Bench, count: usize) -> Vec<ObjectId> {
@@ -35,6 +38,7 @@ async fn private_files(bench: &Bench, count: usize) -> Vec<ObjectId> {
 }
 
 /// A second source for the bench's server. `edit` changes its operations, and `NFS4ERR_BADHANDLE` becomes `NFS4ERR_DELAY`.
+/// The server does not pass for a Forebay.
 async fn edited(bench: &Bench, edit: impl Fn(&mut Op) + Send + Sync + 'static) -> (Link, Arc<Nfs4Source>) {
     let edit = Arc::new(edit);
     let link = Link::start(([127, 0, 0, 1], 0).into(), &[bench.running.as_ref().unwrap().address], move |_, _| {
@@ -58,6 +62,9 @@ async fn edited(bench: &Bench, edit: impl Fn(&mut Op) + Send + Sync + 'static) -
                     reply[at..at + 4].copy_from_slice(&Status::Delay.number().to_be_bytes());
                 }
             }
+            if let Some(at) = reply.windows(8).position(|it| it == b"forebay ") {
+                reply[at..at + 7].copy_from_slice(b"another");
+            }
             Some(Bytes::from(reply))
         });
         [calls, replies]
@@ -74,7 +81,7 @@ fn delay(op: &mut Op, file: ObjectId) {
     if let Op::PutFh(args) = op
         && args.handle[..] == *file.handle.as_bytes()
     {
-        args.handle = forebay_proto::nfs4::FileHandle::new(Bytes::from_static(b"bad")).unwrap();
+        args.handle = FileHandle::new(Bytes::from_static(b"bad")).unwrap();
     }
 }
 
@@ -111,6 +118,34 @@ async fn checks_share_a_compound_whatever_their_files_and_users() {
     join_all(checks).await;
     // One, and possibly a renewal of the lease.
     assert!(bench.proxy.records() - before <= 2, "{} calls", bench.proxy.records() - before);
+}
+
+#[tokio::test]
+async fn lookup_that_recalls_waits_for_the_holder_and_shows_what_it_has_written() {
+    for (is_by_name, read) in [(false, 0), (false, 100), (true, 0), (true, 100)] {
+        let bench = Bench::new().await;
+        let (root, file) = (bench.root().await, private_files(&bench, 1).await[0]);
+        let (recalls, mut recalled) = tokio::sync::watch::channel(false);
+        let is_held = Arc::new(AtomicBool::new(true));
+        let holds = is_held.clone();
+        let (_link, source) = edited(&bench, move |op| {
+            if matches!(op, Op::Read(_)) && holds.load(SeqCst) {
+                recalls.send_replace(true);
+                *op = forebay_fixtures::ops::putfh(&FileHandle::new(Bytes::from_static(b"bad")).unwrap());
+            }
+        })
+        .await;
+        let target = if is_by_name { LookupTarget::Name(root, "0".into()) } else { LookupTarget::Object(file) };
+        let holder = async {
+            recalled.wait_for(|it| *it).await.unwrap();
+            let set = forebay_vfs::SetAttributes { size: Some(5), ..Default::default() };
+            bench.source.set_attributes(&user(0), &file, &set).await.unwrap();
+            is_held.store(false, SeqCst);
+        };
+        let (by, options) = (user(0), LookupOptions { read, recalls: true, ..LookupOptions::default() });
+        let (found, ()) = tokio::join!(source.lookup_attributes(&by, &target, options), holder);
+        assert_eq!(found.unwrap().object.unwrap().attributes.size, 5, "by name: {is_by_name}, {read} bytes");
+    }
 }
 
 #[tokio::test]

@@ -30,7 +30,7 @@ async fn lookup_returns_attributes_access_and_data_in_one_round_trip() {
     std::fs::write(bench.lab.path("file"), b"hello").unwrap();
     let (root, by) = (bench.root().await, user(0));
     let before = bench.source.counters().snapshot().round_trips;
-    let want = LookupOptions { access: true, read: 100, open: false };
+    let want = LookupOptions { access: true, read: 100, open: false, recalls: false };
     let result = bench.source.lookup_attributes(&by, &name(root, "file"), want).await.unwrap();
     assert_eq!(bench.source.counters().snapshot().round_trips, before + 1);
     assert_eq!(result.directory.unwrap().kind, FileKind::Directory);
@@ -303,7 +303,7 @@ async fn source_checks_permissions_of_calling_user() {
         .lookup_attributes(
             &user(1001),
             &LookupTarget::Object(made.object.id),
-            LookupOptions { access: true, read: 10, open: false },
+            LookupOptions { access: true, read: 10, open: false, recalls: false },
         )
         .await
         .unwrap();

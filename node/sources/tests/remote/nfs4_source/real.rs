@@ -107,7 +107,7 @@ async fn all(source: &Nfs4Source) {
     let targets: Vec<_> = listed.iter().map(|(name, _)| LookupTarget::Name(dir, name.clone().into())).collect();
     let before = source.counters().snapshot().round_trips;
     let result = source
-        .lookup_attributes_many(&by, &targets, LookupOptions { access: true, read: 4096, open: false })
+        .lookup_attributes_many(&by, &targets, LookupOptions { access: true, read: 4096, open: false, recalls: false })
         .await
         .unwrap();
     println!("{} places in {} compounds", targets.len(), source.counters().snapshot().round_trips - before);
@@ -133,7 +133,7 @@ async fn names(source: &Nfs4Source, dir: forebay_vfs::ObjectId, file: forebay_vf
         (source.read_link(&by, &link.id).await.unwrap(), link.attributes.kind),
         (Bytes::from_static(b"a/b"), FileKind::Symlink)
     );
-    let want = LookupOptions { access: true, read: 100, open: false };
+    let want = LookupOptions { access: true, read: 100, open: false, recalls: false };
     let result = source.lookup_attributes(&by, &LookupTarget::Name(dir, "moved".into()), want).await.unwrap();
     println!("look: {result:?}");
     let object = result.object.unwrap();

@@ -370,7 +370,7 @@ async fn connections_that_reach_another_server_are_harmless() {
     eventually("the first connection", || proxy.accepted() >= 1).await;
     proxy.set_target(other.address);
     wait_until_up(&source).await;
-    let (by, want) = (user(0), LookupOptions { access: true, read: 100, open: false });
+    let (by, want) = (user(0), LookupOptions { access: true, read: 100, open: false, recalls: false });
     let root = source.root(&by).await.unwrap().id;
     let sessions = source.counters().snapshot().kind(Kind::Session).calls;
     let begun = Instant::now();
