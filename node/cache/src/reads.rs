@@ -122,11 +122,6 @@ impl CachedSource {
         self.attributes.access_now(user, file, self.directories.stat(), Instant::now())
     }
 
-    /// As [`CachedSource::attributes_since`], for a user's access mask.
-    pub fn access_since(&self, user: &Credentials, file: &CachedFile, began: Instant) -> Option<AccessMask> {
-        Some(self.attributes.access_and_attributes_now(user, file, Operation::Exact, began)?.may)
-    }
-
     /// A user's access mask as the source reports it, from the cache if possible.
     pub async fn access(
         self: &Arc<Self>,

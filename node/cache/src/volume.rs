@@ -471,7 +471,7 @@ impl Volume for CachedVolume {
         // Each is boxed, so that a waiting call takes only the memory of its own.
         let (object, change) = match call.purpose {
             Use::OpenToWrite => {
-                self.on(user, &dir, Box::pin(self.0.directories.open_to_write(user, &dir, name))).await?
+                Box::pin(self.on(user, &dir, Box::pin(self.0.directories.open_to_write(user, &dir, name)))).await?
             }
             Use::Open => Box::pin(self.find_to_open(user, &dir, name)).await?,
             _ => (Box::pin(self.find(user, &dir, name, call)).await?, 0),

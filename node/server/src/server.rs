@@ -44,7 +44,7 @@ use crate::{
     memory::Memory,
     metrics::NfsMetrics,
     state::{
-        Now,
+        Now, StateKey,
         clients::Clients,
         drc::DuplicateRequestCache,
         duplicate_names::DuplicateNames,
@@ -65,6 +65,9 @@ use crate::{
     traffic::{Limits, Traffic},
     users::Users,
 };
+
+/// A file that is being pinned. If a client's OPEN waits for that, also its user and whether it writes.
+type Pinning = (StateKey, Option<(forebay_vfs::Credentials, bool)>);
 
 /// The ID of a standalone node.
 const NODE: NodeId = NodeId(1);
@@ -159,7 +162,7 @@ pub struct Server {
     /// The queues of newly opened small files. Each export has its own, so that a hung source delays no other's pins.
     pub(crate) opened: ReadMostly<ahash::HashMap<ExportId, tokio::sync::mpsc::Sender<Opened>>>,
     /// The files that are being opened at their sources.
-    pub(crate) pinning: Arc<SharedCalls<crate::ops::open_pin::Pinning>>,
+    pub(crate) pinning: Arc<SharedCalls<Pinning>>,
     pub(crate) holds: Holds,
     pub(crate) openings: Openings,
     /// Whether any OPEN has needed a confirmation. Otherwise reads need not look for one.

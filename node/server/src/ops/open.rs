@@ -98,12 +98,11 @@ pub async fn run(cx: &mut Context<'_>, args: OpenArgs) -> Result<OpenOk, Status>
     let reclaim = matches!(args.claim, OpenClaim::Previous(_));
     let opening = target(cx, &args).map(|target| cx.server.openings.begin(target));
     let writes = access & open::ACCESS_WRITE != 0;
+    let open_first = |node| Box::pin(open_pin::open_first(cx.server, node, cx.credentials(node), writes));
     // The source's OPEN travels beside the check if the file is known, and else after it. A check brings a small file's data.
     let is_certain = |node: &&ExportObject| if writes { node.export.writable().is_ok() } else { !node.file.is_small() };
     let known = cx.file().and_then(regular).ok().filter(|_| args.claim == OpenClaim::FileHandle).filter(is_certain);
-    let early = OptionFuture::from(
-        known.filter(|it| open_pin::is_due_first(it, writes)).map(|it| open_pin::open_first(cx, it, writes)),
-    );
+    let early = OptionFuture::from(known.filter(|it| open_pin::is_due_first(it, writes)).map(open_first));
     let (found, early) = tokio::join!(find(cx, &args), early);
     let found = found?;
     cx.observe_creation(found.created, found.truncate);
@@ -127,7 +126,9 @@ pub async fn run(cx: &mut Context<'_>, args: OpenArgs) -> Result<OpenOk, Status>
     let is_new_open = !found.created && matches!(args.claim, OpenClaim::Null(_) | OpenClaim::FileHandle);
     let pin = match early {
         Some(pin) => pin?,
-        None if is_new_open && open_pin::is_due_first(node, writes) => open_pin::open_first(cx, node, writes).await?,
+        None if is_new_open && open_pin::is_due_first(node, writes) => {
+            Box::pin(open_pin::open_first(cx.server, node, credentials.clone(), writes)).await?
+        }
         None => None,
     };
     let mut _guard = None;

@@ -17,7 +17,6 @@ use forebay_vfs::{Credentials, FileKind, SourceError};
 use futures_util::{StreamExt, future::OptionFuture, stream};
 use tokio::{sync::mpsc, time::Instant};
 
-use super::Context;
 use crate::{
     cluster_state::locks::has_host_lock,
     files::{ExportObject, object::FilePin, opened::Opened},
@@ -38,9 +37,6 @@ const BATCH_DELAY: Duration = Duration::from_millis(50);
 const QUEUE_MAX: usize = 64 << 10;
 /// Maximum number of an export's small files that are being pinned at once.
 const CONCURRENT_MAX: usize = 64;
-
-/// A file that is being pinned. If a client's OPEN waits for that, also its user and whether it writes.
-pub(crate) type Pinning = (StateKey, Option<(Credentials, bool)>);
 
 /// Whether a file that is about to lose the name `removed` is being opened, or is open or locked and not pinned yet.
 pub(crate) fn needs_pin(server: &Server, key: StateKey, removed: Target) -> bool {
@@ -112,11 +108,12 @@ pub(super) fn is_due_first(node: &ExportObject, writes: bool) -> bool {
 
 /// Opens a file at its file server for a client's OPEN. An open for writing makes the server recall read delegations.
 pub(super) async fn open_first(
-    cx: &Context<'_>,
+    server: &Server,
     node: &ExportObject,
+    user: Credentials,
     writes: bool,
 ) -> Result<Option<SharedPin>, Status> {
-    let (volume, user, had_names) = (node.volume(), cx.credentials(node), node.file.has_names());
+    let (volume, had_names) = (node.volume(), node.file.has_names());
     let open = || async {
         let to_write = OptionFuture::from(writes.then(|| volume.open_to_write(&user, &node.file)));
         // The pin comes first, because it holds the other open.
@@ -130,7 +127,7 @@ pub(super) async fn open_first(
             (pin, _) => Ok(pin.ok().flatten().map(SharedPin::new)),
         }
     };
-    let pin = cx.server.pinning.share((node.key(), Some((user.clone(), writes))), || Box::pin(open())).await?;
+    let pin = server.pinning.share((node.key(), Some((user.clone(), writes))), || Box::pin(open())).await?;
     // If the file has lost its name since the check, the retry finds what has it now.
     if had_names && !node.file.has_names() { Err(Status::Delay) } else { Ok(pin) }
 }
