@@ -135,7 +135,7 @@ impl Trouble<'_> {
             }
             sleep(POLL_INTERVAL).await;
         }
-        // A server may keep the other locks until somebody wants them.
+        // A server may keep the other locks until another client requests a conflicting one.
         let successor = self.clients.replace(number, self.random);
         let sweep = hold(&successor, (RECORDS, WHOLE), true, ready(()));
         let swept = timeout(OUTAGE_MAX, sweep).await;
