@@ -27,8 +27,6 @@ use crate::{
 /// The benchmark names that `--only` accepts.
 pub const ALL: [&str; 7] = ["cold", "stream", "write", "ram", "nvme", "tree", "memory"];
 
-/// Delay after creating files, so that their versions are stable.
-const STABLE_VERSION_DELAY: Duration = Duration::from_millis(2500);
 /// Rounds of paired measurements.
 const ROUNDS: usize = 5;
 
@@ -81,7 +79,7 @@ impl Bench {
         for number in 0..sizes.files {
             write_file(&tree.path().join(format!("names/file-{number:06}.c")), PAGE as u64)?;
         }
-        std::thread::sleep(STABLE_VERSION_DELAY);
+        crate::tree::settle(tree.path())?;
         let source = Server::forebay(tree.path())?;
         let link = Link::to(&[source.address])?;
         let disk = Scratch::new(Path::new("/var/tmp"))?;
@@ -280,7 +278,7 @@ impl Bench {
         let ram = if self.is_quick() { 64_u64 } else { 512 };
         write_file(&self.tree.path().join("large"), (10 * ram) << 20)?;
         write_file(&self.tree.path().join("written"), 64 << 20)?;
-        std::thread::sleep(STABLE_VERSION_DELAY);
+        crate::tree::settle(self.tree.path())?;
         let cache = Server::cache(&CacheSetup {
             store: Some(self.store()?),
             ..self.setup(if self.is_quick() { "64MiB" } else { "512MiB" })

@@ -18,8 +18,6 @@ use crate::{
     workloads::Kind,
 };
 
-/// Delay after creating files, so that their versions are stable.
-const STABLE_VERSION_DELAY: Duration = Duration::from_millis(2500);
 /// File size. A file fits in one stripe, so it has one stripe owner.
 const FILE_BYTES: u64 = 32 << 20;
 /// The fraction of all files that fits in the measured node's RAM.
@@ -45,7 +43,7 @@ fn measure(files: usize, rounds: usize, encrypt: bool) -> Result<()> {
     let tree = Scratch::new(Path::new("/dev/shm"))?;
     let names: Vec<String> = (0..files).map(|file| format!("file-{file:03}")).collect();
     names.iter().try_for_each(|name| write_file(&tree.path().join(name), FILE_BYTES))?;
-    std::thread::sleep(STABLE_VERSION_DELAY);
+    crate::tree::settle(tree.path())?;
     let source = Server::forebay(tree.path())?;
     let total = files as u64 * FILE_BYTES;
     let (large, small) =

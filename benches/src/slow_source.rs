@@ -21,9 +21,6 @@ const RATES: [u64; 3] = [1_000_000, 4_000_000, 40_000_000];
 const DELAY: Duration = Duration::from_millis(20);
 /// More than any reader gets in a run. The files are sparse.
 const FILE_BYTES: u64 = 8 << 30;
-/// A version is tentative until it is two seconds old.
-const STABLE_VERSION_DELAY: Duration = Duration::from_millis(2_500);
-
 /// Measures and prints.
 ///
 /// # Errors
@@ -32,7 +29,7 @@ pub fn run(duration: Duration, readers: usize) -> Result<()> {
     let tree = Scratch::new(Path::new("/dev/shm"))?;
     (0..readers)
         .try_for_each(|reader| std::fs::File::create(tree.path().join(reader.to_string()))?.set_len(FILE_BYTES))?;
-    std::thread::sleep(STABLE_VERSION_DELAY);
+    crate::tree::settle(tree.path())?;
     let source = Server::forebay(tree.path())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     println!("{readers} readers for {} s, over a link of {} ms", duration.as_secs(), DELAY.as_millis());

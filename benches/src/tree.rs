@@ -15,6 +15,13 @@ use crate::{
     workloads::Kind,
 };
 
+/// Makes the new files below a directory count as old: dates them back, and waits until their versions are stable.
+pub(crate) fn settle(tree: &Path) -> Result<()> {
+    forebay_fixtures::date_back(tree)?;
+    std::thread::sleep(std::time::Duration::from_millis(2_500));
+    Ok(())
+}
+
 /// A tmpfs directory.
 const MEMORY: &str = "/dev/shm";
 

@@ -117,7 +117,7 @@ impl Node {
     fn put(&self, name: &str, data: impl AsRef<[u8]>) {
         let path = self.lab.path(name);
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-        std::fs::write(path, data).unwrap();
+        forebay_fixtures::write_old(path, data).unwrap();
     }
 
     /// Waits until the versions of recently modified files are stable.

@@ -21,9 +21,6 @@ use crate::{
 const DELAY: Duration = Duration::from_millis(1);
 /// The link's bandwidth.
 const BYTES_PER_S: u64 = 250_000_000;
-/// Delay after creating files, so that their versions are stable.
-const STABLE_VERSION_DELAY: Duration = Duration::from_millis(2500);
-
 /// One server's rates: bytes/s for the large file, and files/s for the small ones.
 #[derive(Clone, Copy, Debug, Serialize)]
 struct Pass {
@@ -49,7 +46,7 @@ pub fn run(quick: bool, skip_ganesha: bool) -> Result<Part> {
             write_file(&tree.path().join(format!("small-{round}/file-{file:04}")), PAGE as u64)?;
         }
     }
-    std::thread::sleep(STABLE_VERSION_DELAY);
+    crate::tree::settle(tree.path())?;
     progress("cold: starting servers");
     let link = Link::to(&[])?;
     let candidates = Candidates::start(tree.path(), Some(&link), skip_ganesha)?;

@@ -19,8 +19,6 @@ use crate::{
     servers::{CacheSetup, ClusterSetup, Server},
 };
 
-/// A version is tentative until it is two seconds old.
-const STABLE_VERSION_DELAY: Duration = Duration::from_millis(2_500);
 const MEASUREMENT_TIME: Duration = Duration::from_secs(6);
 /// The progress line divides the measurement into this many intervals.
 const STEPS: u32 = 24;
@@ -59,7 +57,7 @@ pub(super) fn stream() -> Result<Part> {
     let mut table = Table::new("Share of the link's rate", &["round trip", "1 node", "3 nodes"]);
     let tree = Scratch::new(Path::new("/dev/shm"))?;
     std::fs::File::create(tree.path().join("file"))?.set_len(64 << 30)?;
-    std::thread::sleep(STABLE_VERSION_DELAY);
+    crate::tree::settle(tree.path())?;
     let source = Server::forebay(tree.path())?;
     let (runtime, mut worst) = (tokio::runtime::Builder::new_current_thread().enable_all().build()?, f64::MAX);
     for delay in [20, 70, 200].map(Duration::from_millis) {

@@ -22,4 +22,5 @@ for number in $(seq 16); do head -c 24M /dev/urandom >"render/$number.tex"; done
 # Tree prefetch enters no directory with such a name, so one job cannot warm the cache for the next.
 for job in *; do mv "$job" "job=$job"; done
 chmod -R a+rX .
-sleep 2
+# Until then the files are young. Dating them back would invalidate Python's bytecode and git's index.
+sleep 40

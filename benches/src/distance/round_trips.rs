@@ -34,9 +34,6 @@ const RATIO_MAX: f64 = 1.1;
 /// Near the source, a job may fetch three times the blocks that it touches, plus 25 MB.
 const SCATTERED_BYTES_MAX: u64 = 3 * READS * (64 << 10) + 25_000_000;
 const NEAR_MS: u64 = 5;
-/// Long enough for new files to become stable.
-const SETTLE: Duration = Duration::from_millis(2_500);
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 enum Job {
@@ -219,7 +216,7 @@ pub fn run(options: &Options) -> Result<()> {
         let is_used = |job: &&Job| jobs.contains(job) || **job == Job::Read;
         Job::value_variants().iter().filter(is_used).try_for_each(|job| job.prepare(tree.path(), user))?;
     }
-    std::thread::sleep(SETTLE);
+    crate::tree::settle(tree.path())?;
     let (lab, round_trip, mut samples) = (Lab::enter(tree.path())?, Duration::from_millis(options.delay), Vec::new());
     lab.link.shape_replies(round_trip, LINK_RATE);
     lab.link.count_round_trips_of(round_trip);

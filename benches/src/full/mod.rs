@@ -8,7 +8,6 @@ pub(crate) mod traces;
 use std::{
     path::{Path, PathBuf},
     sync::atomic::{AtomicUsize, Ordering},
-    time::Duration,
 };
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -23,8 +22,6 @@ use crate::{
     servers::{CacheSetup, ClusterSetup, EXPORT, Server},
 };
 
-/// Delay after creating files, so that their versions are stable.
-const STABLE_VERSION_DELAY: Duration = Duration::from_millis(2500);
 const READERS: usize = 4;
 const FILES_PER_DIRECTORY: usize = 250;
 /// With these options, the smallest RAM cache has 21 MiB for data.
@@ -123,7 +120,7 @@ fn measure(trace: &Trace, nodes: usize, store_bytes: u64) -> Result<Vec<f64>> {
         std::fs::create_dir_all(tree.path().join(&directory))?;
         crate::pattern::write_sparse(&tree.path().join(directory).join(name), *size)?;
     }
-    std::thread::sleep(STABLE_VERSION_DELAY);
+    crate::tree::settle(tree.path())?;
     let source = Server::forebay(tree.path())?;
     let sent = || -> Result<f64> {
         let admin = source.admin.context("a Forebay node has an admin port")?;

@@ -154,8 +154,7 @@ impl Fault {
         let duration = limit.map_or(STALL_MAX + Duration::from_secs(15), |limit| limit.mul_f64(random.f64()));
         let roles: Vec<_> = victims.iter().map(|machine| fleet.describe(*machine)).collect();
         let description = format!("{self:?} of {} for {duration:.1?}", roles.join(" and "));
-        fleet.trace.log(description.clone());
-        liveness.begin(description, victims.clone(), STALL_MAX);
+        liveness.begin(fleet, description, victims.clone(), STALL_MAX);
         match self {
             Self::Kill => fleet.machines[first].end(),
             Self::Replace => {

@@ -89,7 +89,8 @@ impl Liveness {
     }
 
     /// State may be lost in an outage, which is a period with [`OUTAGE_MAX`], and until the recovery from it has ended.
-    pub(crate) fn begin(&self, description: String, victims: Vec<usize>, stall_max: Duration) {
+    pub(crate) fn begin(&self, fleet: &Fleet, description: String, victims: Vec<usize>, stall_max: Duration) {
+        fleet.trace.log(description.clone());
         self.enter(Period::begin(description, victims, stall_max));
     }
 

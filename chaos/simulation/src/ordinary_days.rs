@@ -33,11 +33,6 @@ pub(crate) struct Day<'a> {
 }
 
 impl Day<'_> {
-    fn begin(&self, description: String, victims: Vec<usize>, stall_max: Duration) {
-        self.fleet.trace.log(description.clone());
-        self.liveness.begin(description, victims, stall_max);
-    }
-
     async fn start(&mut self, machines: &[usize]) {
         let spread_ms = if self.random.bool() { 1 } else { 2_000 };
         for machine in machines {
@@ -50,7 +45,7 @@ impl Day<'_> {
     /// exited last, the others must serve without it, and the place of the backups may be missing or full.
     pub(crate) async fn reboot(mut self, needs_nothing_else: bool) -> Result<(), Violation> {
         let (fleet, spread_ms) = (self.fleet, [1, 2_000, 20_000][self.random.usize(..3)]);
-        self.begin(format!("a reboot within {spread_ms} ms"), Vec::new(), OUTAGE_MAX);
+        self.liveness.begin(self.fleet, format!("a reboot within {spread_ms} ms"), Vec::new(), OUTAGE_MAX);
         let exits = parking_lot::Mutex::new(Vec::new());
         let stop = async |machine: usize, mut random: Rng| {
             pause(&mut random, spread_ms).await;
@@ -83,13 +78,18 @@ impl Day<'_> {
     /// The place of the backups is reverted to a night when the cluster was stopped, and is full. A node is cut off.
     pub(crate) async fn roll_back(mut self) -> Result<(), Violation> {
         let (fleet, machines) = (self.fleet, shuffled(self.random));
-        self.begin("a night without nodes".into(), Vec::new(), OUTAGE_MAX);
+        self.liveness.begin(self.fleet, "a night without nodes".into(), Vec::new(), OUTAGE_MAX);
         drain(fleet, &machines, self.random).await;
         let snapshot = fleet.files.snapshot(HIDDEN);
         self.start(&machines).await;
         self.liveness.recover(fleet).await?;
         let alone = self.random.usize(..MACHINES);
-        self.begin(format!("a rollback, with the {} cut off", fleet.describe(alone)), vec![alone], STALL_MAX);
+        self.liveness.begin(
+            self.fleet,
+            format!("a rollback, with the {} cut off", fleet.describe(alone)),
+            vec![alone],
+            STALL_MAX,
+        );
         fleet.files.revert(snapshot);
         // Clients that move cause a new backup, which would hide the final one.
         fleet.files.set_full(&[HIDDEN]);
@@ -104,7 +104,7 @@ impl Day<'_> {
     /// Takes a machine out of the cluster, and empties its disk.
     async fn spare_machine(&mut self, description: &str) -> usize {
         let machine = self.random.usize(..MACHINES);
-        self.begin(format!("{description} on machine {machine}"), vec![machine], STALL_MAX);
+        self.liveness.begin(self.fleet, format!("{description} on machine {machine}"), vec![machine], STALL_MAX);
         drain(self.fleet, &[machine], self.random).await;
         self.fleet.terminate(machine);
         machine
@@ -143,7 +143,7 @@ impl Day<'_> {
     /// While the cluster is stopped, a node starts with its name and recovery key, and another token.
     pub(crate) async fn namesake(mut self) -> Result<(), Violation> {
         let (spare, machines) = (self.spare_machine("a namesake").await, shuffled(self.random));
-        self.begin("a night with a namesake".into(), Vec::new(), OUTAGE_MAX);
+        self.liveness.begin(self.fleet, "a night with a namesake".into(), Vec::new(), OUTAGE_MAX);
         let members: Vec<_> = machines.iter().copied().filter(|machine| *machine != spare).collect();
         drain(self.fleet, &members, self.random).await;
         self.run_test_node(spare, OTHER_TOKEN).await?;
@@ -158,7 +158,12 @@ impl Day<'_> {
         let is_lost =
             |machine: &usize| *machine == first || !zone.is_empty() && fleet.machines[*machine].setup.zone == zone;
         let victims: Vec<_> = (0..MACHINES).filter(is_lost).collect();
-        self.begin(format!("the loss of machines {victims:?} in zone {zone:?}"), victims.clone(), STALL_MAX);
+        self.liveness.begin(
+            self.fleet,
+            format!("the loss of machines {victims:?} in zone {zone:?}"),
+            victims.clone(),
+            STALL_MAX,
+        );
         fleet.network.split(&victims);
         victims.iter().for_each(|machine| fleet.machines[*machine].end());
         sleep(2 * STALL_MAX).await;

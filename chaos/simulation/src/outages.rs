@@ -35,8 +35,7 @@ pub(crate) struct Outage<'a>(&'a Fleet);
 
 impl<'a> Outage<'a> {
     pub(crate) fn begin(fleet: &'a Fleet, liveness: &Liveness, description: String) -> Self {
-        fleet.trace.log(description.clone());
-        liveness.begin(description, Vec::new(), OUTAGE_MAX);
+        liveness.begin(fleet, description, Vec::new(), OUTAGE_MAX);
         Self(fleet)
     }
 

@@ -32,14 +32,9 @@ pub(crate) struct Trouble<'a> {
 }
 
 impl Trouble<'_> {
-    fn begin(&self, description: String, victims: Vec<usize>, stall_max: Duration) {
-        self.fleet.trace.log(description.clone());
-        self.liveness.begin(description, victims, stall_max);
-    }
-
     /// Clients may wait, but lose nothing.
     fn begin_pause(&self, description: &str) {
-        self.begin(description.into(), Vec::new(), OUTAGE_MAX);
+        self.liveness.begin(self.fleet, description.into(), Vec::new(), OUTAGE_MAX);
         self.liveness.keep_state();
     }
 
@@ -59,7 +54,8 @@ impl Trouble<'_> {
     /// The filer executes changes of names, and its replies are held up. Then the node that waits for most of them dies, or
     /// else the load balancer resets all connections.
     pub(crate) async fn lose_replies(mut self, kills: bool) {
-        self.begin(
+        self.liveness.begin(
+            self.fleet,
             format!("replies that are lost with {}", if kills { "a node" } else { "connections" }),
             (0..MACHINES).collect(),
             STALL_MAX,
@@ -78,7 +74,12 @@ impl Trouble<'_> {
     /// A node's calls reach the filer late, also after its death. Nothing can fence those of NFSv3.
     pub(crate) async fn delay_calls(mut self, source: Protocol) {
         let machine = self.victim();
-        self.begin(format!("late calls of the {}", self.fleet.describe(machine)), vec![machine], STALL_MAX);
+        self.liveness.begin(
+            self.fleet,
+            format!("late calls of the {}", self.fleet.describe(machine)),
+            vec![machine],
+            STALL_MAX,
+        );
         *self.fleet.network.late.lock() = (source == Protocol::Nfs4).then_some(machine);
         pause(self.random, 3_000).await;
         self.fleet.machines[machine].end();
@@ -91,7 +92,7 @@ impl Trouble<'_> {
     pub(crate) async fn cut_filer(self) {
         let (is_long, is_silent) = (self.random.bool(), self.random.bool());
         match is_long {
-            true => self.begin("a long cut of the filer".into(), Vec::new(), OUTAGE_MAX),
+            true => self.liveness.begin(self.fleet, "a long cut of the filer".into(), Vec::new(), OUTAGE_MAX),
             false => self.begin_pause("a short cut of the filer"),
         }
         (0..MACHINES).for_each(|machine| self.fleet.network.cut_source(machine, is_silent));
@@ -123,7 +124,7 @@ impl Trouble<'_> {
 
     /// The workstation must get a lock of the vanished client that no other client wants.
     pub(crate) async fn lose_client(self) -> Result<(), Violation> {
-        self.begin("the loss of a client".into(), Vec::new(), STALL_MAX);
+        self.liveness.begin(self.fleet, "the loss of a client".into(), Vec::new(), STALL_MAX);
         let (number, began, workstation) =
             (self.clients.unplug_any(self.random), Instant::now(), self.clients.workstation());
         let path = own_lock(number);

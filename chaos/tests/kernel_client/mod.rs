@@ -214,8 +214,9 @@ fn read_delegations_avoid_rpcs_on_reopen(setup: Setup) -> Result<()> {
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o755)?;
     let set = tree.directory("data/set", 0o755)?;
-    (0..1000)
-        .try_for_each(|number| fs::write(set.join(number.to_string()), format!("{number}\n").repeat(number % 90)))?;
+    (0..1000).try_for_each(|number| {
+        forebay_fixtures::write_old(set.join(number.to_string()), format!("{number}\n").repeat(number % 90))
+    })?;
     let digest = run(Command::new("sh").current_dir(&data).args(["-c", "cat $(seq -f set/%g 0 999) | md5sum"]))?;
     // With source locks, a client gets no delegation for a file that it may modify.
     let options = "rw,no_root_squash,delegations=read,locks=local";

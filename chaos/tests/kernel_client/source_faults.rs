@@ -55,7 +55,7 @@ fn stalled_source_blocks_only_uncached_reads_under_serve_stale() -> Result<()> {
     let net = Net::create()?;
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o755)?;
-    fs::write(data.join("known"), "known\n")?;
+    forebay_fixtures::write_old(data.join("known"), "known\n")?;
     fs::write(data.join("unknown"), "unknown\n")?;
     std::thread::sleep(Duration::from_millis(2200));
     let mut server = Server::start_behind(&net, plain_export(&data), LEASE_SECONDS, Behind::Ganesha, "serve_stale=60")?;

@@ -6,14 +6,15 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
+    time::Instant,
 };
 
 use bytes::Bytes;
 use forebay_percore::ReadMostly;
 use forebay_vfs::{
-    Credentials, SeekWhat, SourceFsid, SpaceAttributes,
+    Credentials, SeekWhat, SourceError, SourceFsid, SpaceAttributes,
     remote::{LookupOptions, RemoteSource},
-    shared_calls::SharedCalls,
+    shared_calls::{SharedCalls, WAIT_TIMEOUT},
     volume::caching::Client,
 };
 use parking_lot::Mutex;
@@ -32,7 +33,7 @@ use crate::{
     waits::Waits,
 };
 
-/// The requests for one object that [`Context::share_check`] sends in a round trip.
+/// The requests for one object that checks send in a round trip.
 const CHECKS_PER_ROUND_TRIP: u32 = 4;
 
 /// What neither the attributes nor the chunks of an object contain: see [`facts`](crate::facts).
@@ -49,20 +50,12 @@ pub(crate) enum Fact {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Miss {
     Resolve,
-    /// A revalidation after the source has refused another caller's.
-    Attributes(Freshness),
+    /// A revalidation at the file owner.
+    Attributes(LookupOptions),
     Access,
-    /// A [check](crate::attributes::checks) of an object. Unless it `is_own`, all users share it.
-    Check {
-        recalls: bool,
-        is_own: bool,
-    },
-    /// The lookup of a name at the source itself.
-    NameAtSource(Bytes, LookupOptions),
-    /// The attributes and the user's access mask from the source itself.
-    AtSource {
-        recalls: bool,
-    },
+    /// A [check](crate::attributes::checks) of an object, or of a name in it.
+    Check(LookupOptions),
+    CheckName(Bytes, LookupOptions),
     Fact(Fact),
     /// The lookup of a name, with the freshness that its directory needs.
     Lookup(Bytes, Freshness),
@@ -87,7 +80,7 @@ pub(crate) struct Context {
     is_prefetching: AtomicBool,
     /// The operator has declared that the source changes only through the cache.
     is_sole_writer: AtomicBool,
-    misses: SharedCalls<(Miss, u128, Credentials)>,
+    misses: SharedCalls<(Miss, u128, Option<Credentials>)>,
 
     /// Locked only to copy or replace the value.
     options: ReadMostly<CachedOptions>,
@@ -118,24 +111,48 @@ impl Context {
         }
     }
 
-    /// Serves a user's miss on the object with this key, together with equal misses. `serve` must begin by checking the
-    /// cache, which the previous call may have filled.
-    pub(crate) async fn share<T: Clone + Send + Sync + 'static, F: Future<Output = T>>(
+    /// Serves a user's miss on the object with this key, together with equal misses. They share a call that begins after
+    /// their arrival, so `serve` should look in the cache first, unless it is a check.
+    pub(crate) fn share<T: Clone + Send + Sync + 'static, F: Future<Output = T>>(
         &self,
         (miss, key, user): (Miss, u128, &Credentials),
         serve: impl FnOnce() -> F,
-    ) -> T {
-        self.misses.share((miss, key, user.clone()), || Box::pin(serve())).await
+    ) -> impl Future<Output = T> {
+        self.share_with((miss, key, Some(user.clone())), None, serve)
     }
 
-    /// As [`Context::share`], for a request that no cached entry replaces. Its callers wait for a fraction of a round trip.
-    pub(crate) async fn share_check<T: Clone + Send + Sync + 'static, F: Future<Output = T>>(
+    /// As [`Context::share`], whoever the users are. It may also join a request that was sent `since` that time.
+    pub(crate) async fn share_among_users<
+        T: Clone + Send + Sync + 'static,
+        F: Future<Output = Result<T, SourceError>>,
+    >(
         &self,
         (miss, key, user): (Miss, u128, &Credentials),
-        request: impl FnOnce() -> F,
-    ) -> T {
-        let spacing = self.remote.load().round_trip / CHECKS_PER_ROUND_TRIP;
-        self.misses.share_spaced((miss, key, user.clone()), spacing, || Box::pin(request())).await
+        since: Option<Instant>,
+        serve: impl Fn() -> F,
+    ) -> Result<T, SourceError> {
+        match self.share_with((miss.clone(), key, None), since, || async { (user.clone(), serve().await) }).await {
+            // An error may apply only to the user who got it, even STALE.
+            (by, Err(error)) if by != *user && error != SourceError::Unavailable => {
+                self.share((miss, key, user), serve).await
+            }
+            (_, shared) => shared,
+        }
+    }
+
+    fn share_with<T: Clone + Send + Sync + 'static, F: Future<Output = T>>(
+        &self,
+        key: (Miss, u128, Option<Credentials>),
+        since: Option<Instant>,
+        serve: impl FnOnce() -> F,
+    ) -> impl Future<Output = T> {
+        // Callers that the previous reply cannot answer wait for only a fraction of its round trip.
+        let is_exact = match key.0 {
+            Miss::Attributes(_) => !self.policy().caches_attributes(),
+            ref miss => matches!(miss, Miss::Check(_) | Miss::CheckName(..)),
+        };
+        let spacing = if is_exact { self.remote.load().round_trip / CHECKS_PER_ROUND_TRIP } else { WAIT_TIMEOUT };
+        self.misses.share_spaced(key, (spacing, since), || Box::pin(serve()))
     }
 
     /// Charges a user's machine for a prefetch. See [`Ledger::issue`].

@@ -5,7 +5,6 @@ use std::{sync::Arc, time::Instant};
 use bytes::Bytes;
 use forebay_vfs::{
     Credentials, FileKind, SeekWhat, SourceError,
-    acl::Acl,
     volume::{Call, Use},
 };
 
@@ -23,10 +22,11 @@ macro_rules! value {
         $outcome.and_then(|value| if let $variant(it) = value { Ok(it) } else { Err(SourceError::Errno(libc::EIO)) })
     };
 }
+pub(crate) use value;
 
 impl CachedSource {
     /// Serves a fact of a version that is fresh enough for the call.
-    async fn fact(&self, user: &Credentials, file: &Arc<CachedFile>, fact: Fact, call: Call) -> Outcome {
+    pub(crate) async fn fact(&self, user: &Credentials, file: &Arc<CachedFile>, fact: Fact, call: Call) -> Outcome {
         let operation = self.directories.operation(call.purpose);
         if self.facts.has(user, file, &fact) {
             // The caller has validated a link, whose target never changes.
@@ -54,32 +54,6 @@ impl CachedSource {
             return Err(SourceError::Errno(libc::EINVAL));
         }
         value!(self.fact(user, link, Fact::Link, Use::Held.now()).await, Value::Bytes)
-    }
-
-    pub(crate) async fn acl(&self, user: &Credentials, file: &Arc<CachedFile>, call: Call) -> Result<Acl, SourceError> {
-        value!(self.fact(user, file, Fact::Acl, call).await, Value::Acl)
-    }
-
-    /// The value of an extended attribute.
-    pub async fn xattr_get(
-        &self,
-        user: &Credentials,
-        file: &Arc<CachedFile>,
-        name: &[u8],
-        call: Call,
-    ) -> Result<Bytes, SourceError> {
-        let fact = Fact::Xattr(Bytes::copy_from_slice(name));
-        value!(self.fact(user, file, fact, call).await, Value::Bytes)
-    }
-
-    /// The names of the extended attributes.
-    pub async fn xattr_list(
-        &self,
-        user: &Credentials,
-        file: &Arc<CachedFile>,
-        call: Call,
-    ) -> Result<Vec<Bytes>, SourceError> {
-        value!(self.fact(user, file, Fact::XattrNames, call).await, Value::Names)
     }
 
     /// The offset of the next data or hole. If the source cannot say where the holes of the cached version are, the whole

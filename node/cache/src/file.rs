@@ -38,7 +38,6 @@ use super::{
     dir_page::{CachedDirPage, Listing},
     policy::{Consistency, OPEN_VALIDITY, Policy, REFRESH_SHARE, SMALL_FILE_MAX, version_of},
     prefetch::{marks::Marks, readahead::ReadStreams},
-    single_flight::Flight,
     version::Version,
 };
 
@@ -52,6 +51,7 @@ pub(crate) mod prefetched;
 mod recorded;
 mod removal;
 mod request;
+pub(crate) mod youth;
 
 /// A cached object of a remote source. There can be millions, so rare and short-lived state is boxed.
 #[derive(Debug)]
@@ -93,8 +93,6 @@ pub struct Validated {
     pub is_stable: bool,
     /// They have expired, and the source is unreachable.
     pub is_stale: bool,
-    /// The need for which they were requested.
-    pub(crate) need: Freshness,
     /// A time no later than their request to the source.
     pub(crate) requested_at: Instant,
 }
@@ -102,7 +100,7 @@ pub struct Validated {
 impl Validated {
     /// Attributes that were requested from the source itself.
     pub(crate) fn exact(attributes: FileAttributes, requested_at: Instant) -> Self {
-        Self { attributes, is_stable: false, is_stale: false, need: Freshness::Now, requested_at }
+        Self { attributes, is_stable: false, is_stale: false, requested_at }
     }
 }
 
@@ -167,8 +165,6 @@ pub struct FileState {
     grant_age: ShortAge,
     /// The source has reported that the object no longer exists.
     pub gone: bool,
-    /// The revalidation in flight, and when it began.
-    flight: Option<Box<(Instant, Flight<Validated>)>>,
     /// The latest directory page that listed the object.
     listed_in: Weak<CachedDirPage>,
     /// The object's index in that page.
@@ -209,6 +205,7 @@ pub struct ColdState {
     /// The number of [`Retained`] pins.
     retainers: u32,
     inheritance: Option<Box<pending_inheritance::PendingInheritance>>,
+    youth: Option<Box<youth::Youth>>,
     /// The dentries of a directory.
     dentries: Option<DentryCache>,
 }
@@ -241,7 +238,6 @@ impl CachedFile {
             changing: 0,
             blurred: false,
             gone: false,
-            flight: None,
             listed_in: Weak::new(),
             listed_at: 0,
             carried_ms: 0,
@@ -322,11 +318,16 @@ impl FileState {
         self.version.number()
     }
 
+    /// The version ID of the [data](FileState::data_version).
+    pub(crate) fn data_id(&self) -> u64 {
+        self.data_version().number()
+    }
+
     /// Whether the attributes are recent enough for `need`, for an operation that begins at `now`. If cached content
     /// was kept across mutations that may hide a change, the age counts from the first of them.
     pub fn is_fresh(&self, policy: &Policy, need: Freshness, now: Instant) -> bool {
-        self.asked
-            .is_some_and(|validated_at| self.would_be_fresh(validated_at, policy, need, now + self.handicap(need)))
+        let now = now + self.handicap(need);
+        self.asked.is_some_and(|at| at >= now || now.saturating_duration_since(at) < self.max_age(policy, need))
     }
 
     /// When the attributes stop being fresh for `need`; `None` if they are invalid.
@@ -348,7 +349,7 @@ impl FileState {
         }
     }
 
-    fn max_age(&self, policy: &Policy, need: Freshness) -> Duration {
+    pub(crate) fn max_age(&self, policy: &Policy, need: Freshness) -> Duration {
         let timeout = || self.window.min(policy.max_timeout(self.attributes.kind));
         match (policy.consistency, need) {
             (Consistency::Strict, _) | (_, Freshness::Open | Freshness::Now) => Duration::ZERO,
@@ -424,21 +425,11 @@ impl FileState {
         (self.provenance == Provenance::Complete && self.changing == 0).then_some(&self.attributes)
     }
 
-    /// When the attributes expire for [`Freshness::Timeout`]; `None` if they are already invalid.
-    pub fn valid_until(&self, policy: &Policy) -> Option<Instant> {
-        Some(self.asked? + self.max_age(policy, Freshness::Timeout))
-    }
-
     /// Whether valid attributes are in the last part of their timeout.
     pub(crate) fn is_expiring(&self, now: Instant) -> bool {
         self.asked.is_some_and(|validated_at| {
             now.saturating_duration_since(validated_at) + self.window / REFRESH_SHARE >= self.window
         })
-    }
-
-    /// Whether attributes requested at `requested_at` would be fresh at `now`.
-    pub(crate) fn would_be_fresh(&self, requested_at: Instant, policy: &Policy, need: Freshness, now: Instant) -> bool {
-        requested_at >= now || now.saturating_duration_since(requested_at) < self.max_age(policy, need)
     }
 
     /// Whether the attributes may be served after a revalidation has failed.
@@ -498,7 +489,7 @@ impl FileState {
                 Version::Tentative(_) if is_stable => {
                     self.clear_access();
                     self.end_dentries(DentryCache::retire);
-                    self.version.become_stable(attributes);
+                    self.version = Version::stable(attributes);
                     self.carried_ms = 0;
                 }
                 Version::Tentative(_) if self.carried_ms > 0 => {
@@ -510,7 +501,9 @@ impl FileState {
                     }
                 }
                 // The data may already differ. If the attributes stay the same, the version regains its stable ID.
-                Version::Stable(_) if stamp.origin == ReplyOrigin::Tentative => self.version.become_tentative(nonce),
+                Version::Stable(_) if stamp.origin == ReplyOrigin::Tentative => {
+                    self.version = Version::tentative(nonce)
+                }
                 Version::Stable(_) | Version::Tentative(_) => {}
             }
         } else {
@@ -558,8 +551,6 @@ impl FileState {
         let inherited = self.inherited_id(attributes).filter(|_| !version.is_stable());
         self.version = inherited.map_or(version, Version::tentative);
         self.carried_ms = 0;
-        // A request in flight may return the previous version: later calls must not join it.
-        self.flight = None;
         self.end_dentries(if has_changed { DentryCache::clear } else { DentryCache::retire });
         // A directory that this node has just mutated gets its owner's ID for the same tentative version.
         if has_changed || version.is_stable() || attributes.kind != FileKind::Directory {
@@ -571,7 +562,6 @@ impl FileState {
     pub(crate) fn invalidate(&mut self, epoch: Option<u64>) {
         self.asked = None;
         self.grant = 0;
-        self.flight = None;
         self.epoch = epoch.unwrap_or(self.epoch);
         if self.provenance == Provenance::Overlapped {
             self.provenance = Provenance::Incomplete;
@@ -650,15 +640,6 @@ impl FileState {
 
     pub(crate) fn dentries(&mut self) -> Option<&mut DentryCache> {
         self.cold.as_mut()?.dentries.as_mut()
-    }
-
-    /// The revalidation in flight, and when it began.
-    pub fn flight(&self) -> Option<&(Instant, Flight<Validated>)> {
-        self.flight.as_deref()
-    }
-
-    pub(crate) fn set_flight(&mut self, flight: Option<(Instant, Flight<Validated>)>) {
-        self.flight = flight.map(Box::new);
     }
 
     /// The latest directory page that listed the object, if it is still cached, and the object's index in it.

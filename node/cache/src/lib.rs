@@ -106,6 +106,7 @@ pub use self::{
 pub const CHUNK: u64 = 1 << 20;
 
 /// The cache of one export, with the source behind it. Share it by [`Arc`].
+#[derive(Clone)]
 pub struct CachedSource {
     /// Whose calls this value answers. The values for different clients share all state.
     client: Client,
@@ -240,24 +241,8 @@ impl CachedSource {
             return first.clone();
         }
         let directories = Arc::new(self.directories.view(client));
-        Arc::new(Self {
-            client,
-            first: Some(first.clone()),
-            context: self.context.clone(),
-            attributes: self.attributes.clone(),
-            data: self.data.clone(),
-            prefetcher: Arc::new(self.prefetcher.view(directories.clone())),
-            directories,
-            facts: self.facts.clone(),
-            runs: self.runs.clone(),
-            repair: self.repair.clone(),
-            names: self.names.clone(),
-            inheritances: self.inheritances.clone(),
-            written: self.written.clone(),
-            peer_prefetches: self.peer_prefetches.clone(),
-            cluster: self.cluster.clone(),
-            in_use: self.in_use.clone(),
-        })
+        let prefetcher = Arc::new(self.prefetcher.view(directories.clone()));
+        Arc::new(Self { client, first: Some(first.clone()), directories, prefetcher, ..Self::clone(self) })
     }
 
     pub fn remote(&self) -> &Arc<dyn RemoteSource> {
@@ -334,12 +319,6 @@ impl CachedSource {
 
     pub(crate) fn is_overlapping(&self) -> bool {
         self.attributes.horizons.is_overlapping()
-    }
-
-    /// Drops all cached metadata, so that the next requests go to the source. File data stays cached.
-    pub fn invalidate_metadata(&self) {
-        self.attributes.clear();
-        self.directories.pages.clear();
     }
 
     /// Declares whether the source changes only through the cache. Writers then keep the attribute timeouts of readers.

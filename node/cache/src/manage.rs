@@ -192,7 +192,7 @@ impl CachedSource {
         match self.attributes.table.peek(entry.key) {
             Some(file) => {
                 let state = file.state();
-                (!state.gone).then_some((state.version_id(), state.attributes.size))
+                (!state.gone).then_some((state.data_id(), state.attributes.size))
             }
             None => is_stable(&entry.attributes, self.context.clock.now())
                 .then(|| (version_of(&entry.attributes), entry.attributes.size)),
@@ -204,7 +204,7 @@ impl CachedSource {
     fn is_tentative(&self, entry: &TreeEntry) -> bool {
         self.attributes.table.peek(entry.key).is_some_and(|file| {
             let state = file.state();
-            state.attributes.size > 0 && !state.version.is_stable()
+            state.attributes.size > 0 && !state.data_version().is_stable()
         })
     }
 

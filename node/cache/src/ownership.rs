@@ -92,32 +92,47 @@ pub(crate) trait CopyLayout: std::fmt::Debug + Send + Sync {
     fn copy_holder(&self, place: (FileKey, Stripe)) -> Option<NodeId>;
 }
 
+/// The defaults are those of a node without peers.
 #[async_trait]
 pub(crate) trait Ownership: Send + Sync {
     /// Whether this node is the file owner, and so sees all mutations of the object.
-    fn is_owner(&self, key: FileKey) -> bool;
+    fn is_owner(&self, _key: FileKey) -> bool {
+        true
+    }
 
     /// Since when it has been that, if the object had another owner before.
-    fn owned_since(&self, key: FileKey) -> Option<Instant>;
+    fn owned_since(&self, _key: FileKey) -> Option<Instant> {
+        None
+    }
 
     /// Whether this node knows of a write intent for the object.
-    fn is_changing(&self, key: FileKey) -> bool;
+    fn is_changing(&self, _key: FileKey) -> bool {
+        false
+    }
 
     /// Whether no mutation that another node has acknowledged or shown can be missing from a cache entry.
-    fn is_coherent(&self, key: FileKey, state: &FileState) -> bool;
+    fn is_coherent(&self, _key: FileKey, _state: &FileState) -> bool {
+        true
+    }
 
     /// `None` while entries cannot be validated as a whole.
-    fn stamp(&self) -> Option<OwnershipStamp>;
+    fn stamp(&self) -> Option<OwnershipStamp> {
+        Some(OwnershipStamp(None))
+    }
 
     /// This node and its ring, if there is one.
-    fn ring(&self) -> Option<(NodeId, Arc<Ring>)>;
+    fn ring(&self) -> Option<(NodeId, Arc<Ring>)> {
+        None
+    }
 
     fn copy_layout(&self) -> Option<Arc<dyn CopyLayout>> {
         None
     }
 
     /// The number of nodes that own objects.
-    fn owners(&self) -> usize;
+    fn owners(&self) -> usize {
+        1
+    }
 
     /// The source itself. No node learns of the versions in its replies, which must therefore not reach a client.
     fn source(&self) -> &Arc<dyn RemoteSource>;
@@ -128,15 +143,31 @@ pub(crate) trait Ownership: Send + Sync {
         ctx: &RequestContext,
         targets: &[LookupTarget],
         options: LookupOptions,
-    ) -> Result<Vec<Result<LookupResult>>>;
+    ) -> Result<Vec<Result<LookupResult>>> {
+        match targets {
+            [target] => Ok(vec![self.source().lookup_attributes(ctx, target, options).await]),
+            targets => self.source().lookup_attributes_many(ctx, targets, options).await,
+        }
+    }
 
     /// Lists about `bytes` after a cookie and its verifier at the source, bypassing the directory's owner.
-    async fn list_at_source(&self, ctx: &RequestContext, dir: &ObjectId, at: (u64, u64), bytes: u32) -> Result<Page>;
+    async fn list_at_source(&self, ctx: &RequestContext, dir: &ObjectId, at: (u64, u64), bytes: u32) -> Result<Page> {
+        self.source().read_directory(ctx, dir, at.0, at.1, bytes).await
+    }
 
     /// Reads a chunk at the source, which may have another version.
-    async fn read_at_source(&self, ctx: &RequestContext, chunk: &ChunkSpec) -> Result<DataRead>;
+    async fn read_at_source(&self, ctx: &RequestContext, chunk: &ChunkSpec) -> Result<DataRead> {
+        self.source().fetch(ctx, &chunk.id, chunk.offset(), chunk.length() as u32).await
+    }
 
-    async fn fetch_from_owner(&self, ctx: &RequestContext, chunk: &ChunkSpec, counters: &CachedCounters) -> OwnerFetch;
+    async fn fetch_from_owner(
+        &self,
+        _ctx: &RequestContext,
+        _chunk: &ChunkSpec,
+        _counters: &CachedCounters,
+    ) -> OwnerFetch {
+        OwnerFetch::Mine
+    }
 
     /// A range of a chunk from the cache of its stripe owner, or a miss if that is this node.
     async fn fetch_part(&self, _key: ChunkKey, _range: Range<u32>, _counters: &CachedCounters) -> PartFetch {
@@ -149,7 +180,9 @@ pub(crate) trait Ownership: Send + Sync {
     }
 
     /// A chunk that this node owns, from the cache of any other node that has it.
-    async fn fetch_from_any_peer(&self, chunk: &ChunkSpec) -> Option<Bytes>;
+    async fn fetch_from_any_peer(&self, _chunk: &ChunkSpec) -> Option<Bytes> {
+        None
+    }
 
     /// The other nodes that have the first chunk of an object of the store, each with its version and length.
     async fn holders_of(&self, _file: u128) -> Vec<(NodeId, (u64, u32))> {
@@ -166,12 +199,14 @@ pub(crate) trait Ownership: Send + Sync {
         None
     }
 
-    async fn expire_peers(&self, scopes: &[Expiry]);
+    async fn expire_peers(&self, _scopes: &[Expiry]) {}
 
     async fn announce_inheritances(&self, _confirmed: &[Inheritance]) {}
 
     /// Leaves the repair of the names that lead to a vanished object to its file owner. `false` if this node must do it.
-    async fn request_repair(&self, key: FileKey) -> bool;
+    async fn request_repair(&self, _key: FileKey) -> bool {
+        false
+    }
 }
 
 /// The ownership of a node without peers.
@@ -179,69 +214,7 @@ pub(crate) struct Standalone(pub(crate) Arc<dyn RemoteSource>);
 
 #[async_trait]
 impl Ownership for Standalone {
-    fn is_owner(&self, _: FileKey) -> bool {
-        true
-    }
-
-    fn owned_since(&self, _: FileKey) -> Option<Instant> {
-        None
-    }
-
-    fn is_changing(&self, _: FileKey) -> bool {
-        false
-    }
-
-    fn is_coherent(&self, _: FileKey, _: &FileState) -> bool {
-        true
-    }
-
-    fn stamp(&self) -> Option<OwnershipStamp> {
-        Some(OwnershipStamp(None))
-    }
-
-    fn ring(&self) -> Option<(NodeId, Arc<Ring>)> {
-        None
-    }
-
-    fn owners(&self) -> usize {
-        1
-    }
-
     fn source(&self) -> &Arc<dyn RemoteSource> {
         &self.0
-    }
-
-    async fn lookup_at_source(
-        &self,
-        ctx: &RequestContext,
-        targets: &[LookupTarget],
-        options: LookupOptions,
-    ) -> Result<Vec<Result<LookupResult>>> {
-        match targets {
-            [target] => Ok(vec![self.0.lookup_attributes(ctx, target, options).await]),
-            targets => self.0.lookup_attributes_many(ctx, targets, options).await,
-        }
-    }
-
-    async fn list_at_source(&self, ctx: &RequestContext, dir: &ObjectId, at: (u64, u64), bytes: u32) -> Result<Page> {
-        self.0.read_directory(ctx, dir, at.0, at.1, bytes).await
-    }
-
-    async fn read_at_source(&self, ctx: &RequestContext, chunk: &ChunkSpec) -> Result<DataRead> {
-        self.0.fetch(ctx, &chunk.id, chunk.offset(), chunk.length() as u32).await
-    }
-
-    async fn fetch_from_owner(&self, _: &RequestContext, _: &ChunkSpec, _: &CachedCounters) -> OwnerFetch {
-        OwnerFetch::Mine
-    }
-
-    async fn fetch_from_any_peer(&self, _: &ChunkSpec) -> Option<Bytes> {
-        None
-    }
-
-    async fn expire_peers(&self, _: &[Expiry]) {}
-
-    async fn request_repair(&self, _: FileKey) -> bool {
-        false
     }
 }

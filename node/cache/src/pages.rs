@@ -97,8 +97,4 @@ impl Pages {
     pub(crate) fn set_capacity(&self, bytes: u64) {
         self.0.set_capacity(bytes);
     }
-
-    pub(crate) fn clear(&self) {
-        self.0.clear();
-    }
 }

@@ -120,13 +120,7 @@ impl CachedSource {
         let Some(cluster) = &self.cluster else { return true };
         let key = |object: &ObjectId| FileKey::of_digest(self.attributes.key_of(object));
         let keys: Vec<FileKey> = match request {
-            FileRequest::Look { places: targets, .. } => {
-                let object =
-                    |(LookupTarget::Object(object) | LookupTarget::Name(object, _), _): &(LookupTarget, u64)| {
-                        key(object)
-                    };
-                targets.iter().map(object).collect()
-            }
+            FileRequest::Look { places: targets, .. } => targets.iter().map(|(it, _)| key(it.id())).collect(),
             FileRequest::List { dir, .. } => vec![key(&dir.0)],
             _ => return true,
         };
@@ -168,7 +162,7 @@ impl CachedSource {
         });
         Some(AttributeGrant {
             attributes: state.attributes.clone(),
-            content: state.version_id(),
+            content: state.granted_id(),
             is_stable: state.version.is_stable(),
             age_ms: u32::try_from(age).unwrap_or(u32::MAX),
             validity,
@@ -482,8 +476,9 @@ impl ExportCache for CachedSource {
     }
 
     fn change_ends(&self, object: &ObjectId, ticket: Option<u64>, after: Option<&forebay_vfs::FileAttributes>) {
-        let epoch = self.attributes.next_mutation_seq();
-        let Some(file) = self.attributes.table.get(self.attributes.key_of(object)) else {
+        let (key, epoch) = (self.attributes.key_of(object), self.attributes.next_mutation_seq());
+        self.attributes.own_writes.record(key, after);
+        let Some(file) = self.attributes.table.get(key) else {
             // A request in flight could still create an entry with the state before the mutation.
             self.attributes.raise_floor(epoch);
             return;
@@ -539,6 +534,10 @@ impl ExportCache for CachedSource {
         if let Some(file) = self.attributes.table.peek(inheritance.file.to_u128()) {
             self.inheritances.propose(file, inheritance);
         }
+    }
+
+    fn written(&self, file: FileKey, modified: forebay_vfs::Time) {
+        self.attributes.own_writes.insert(file.to_u128(), modified);
     }
 
     fn inherit(&self, inheritance: Inheritance) {

@@ -76,6 +76,9 @@ pub(crate) const REFRESH_SHARE: u32 = 16;
 /// mutations can be mistaken for one.
 pub(crate) const STABLE_AFTER: Duration = Duration::from_secs(2);
 
+/// How long a file is [young](crate::file::youth). Linux writes a dirty page back within 35 s.
+pub(crate) const YOUNG_FOR: Duration = Duration::from_secs(40);
+
 impl Policy {
     /// A preset: `read-mostly`, `one-second`, `close-to-open` or `strict`.
     pub fn preset(consistency: Consistency) -> Self {

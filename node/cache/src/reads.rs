@@ -6,7 +6,7 @@ use bytes::Bytes;
 use forebay_vfs::{
     AccessMask, Credentials, FileAttributes, SourceError, SourceFsid, SourceHandle, SpaceAttributes,
     remote::SourceCalls as _,
-    volume::{EntrySink, ListLimits},
+    volume::{EntrySink, ListLimits, Use},
 };
 
 use crate::{
@@ -24,11 +24,6 @@ impl CachedSource {
 
     pub fn options(&self) -> CachedOptions {
         self.context.options()
-    }
-
-    /// The export's root, if its path was resolved within the attribute timeout.
-    pub fn root_now(&self) -> Option<Arc<CachedFile>> {
-        self.attributes.root_now()
     }
 
     /// Whether the export's path has been resolved, however long ago.
@@ -74,18 +69,14 @@ impl CachedSource {
         self.attributes.attributes_now(file, self.directories.stat(), Instant::now())
     }
 
-    /// The attributes, if they were requested since `began`, as after a WRITE. They are correct for a call that began
-    /// then, even if they are no longer valid for new calls.
-    pub fn attributes_since(&self, file: &CachedFile, began: Instant) -> Option<FileAttributes> {
-        self.attributes.attributes_now(file, Operation::Exact, began)
-    }
-
     pub async fn attributes(
         self: &Arc<Self>,
         user: &Credentials,
         file: &Arc<CachedFile>,
     ) -> Result<FileAttributes, SourceError> {
-        self.attributes.attributes(user, file, self.directories.stat(), Instant::now()).await
+        let validated =
+            self.attributes.revalidate_attributes(user, file, self.directories.stat(), Instant::now()).await?;
+        Ok(self.attributes.client_attributes(&file.state(), &validated.attributes))
     }
 
     /// What an operation on an object's attributes needs, as far as the prefetcher can provide it.
@@ -117,11 +108,6 @@ impl CachedSource {
         }
     }
 
-    /// A user's access mask, if it is cached and valid.
-    pub fn access_now(&self, user: &Credentials, file: &CachedFile) -> Option<AccessMask> {
-        self.attributes.access_now(user, file, self.directories.stat(), Instant::now())
-    }
-
     /// A user's access mask as the source reports it, from the cache if possible.
     pub async fn access(
         self: &Arc<Self>,
@@ -133,7 +119,7 @@ impl CachedSource {
 
     /// Returns data and the EOF flag if the range lies within one chunk in RAM and needs no revalidation.
     pub fn read_now(self: &Arc<Self>, file: &CachedFile, offset: u64, count: usize) -> Option<(Bytes, bool)> {
-        self.data.read_now(file, (offset, count), Operation::Read, Instant::now())
+        self.data.read_now(file, (offset, count), Operation::Read, Use::Held.now())
     }
 
     /// Returns data and the EOF flag. A read is short only at the end of the file.
@@ -144,13 +130,7 @@ impl CachedSource {
         offset: u64,
         count: usize,
     ) -> Result<(Bytes, bool), SourceError> {
-        self.data.read(user, file, (offset, count), Operation::Read, Instant::now()).await
-    }
-
-    /// Called when a client opens a file for reading. Updates the atime at the source in the background, if that is due
-    /// and a read-ahead permit is free.
-    pub fn touch_atime(self: &Arc<Self>, user: &Credentials, file: &Arc<CachedFile>) {
-        self.data.touch_atime(user, file)
+        self.data.read(user, file, (offset, count), Operation::Read, Use::Held.now()).await
     }
 
     /// Passes the entries after `cookie` to `sink`, within `limits`. Returns `true` at the end of the directory.
@@ -200,7 +180,8 @@ impl CachedSource {
         name: &[u8],
     ) -> Result<(Arc<CachedFile>, u64), SourceError> {
         let (began, needs_check) = (Instant::now(), self.attributes.needs_check(dir, self.directories.ask()));
-        if needs_check && let Some((file, change)) = self.check_name(user, (dir, name), true, began).await? {
+        if needs_check && let Some((file, change)) = self.directories.check_name(user, (dir, name), true, began).await?
+        {
             match self.data.complete_open(user, &file, began).await {
                 // It has just been removed or replaced.
                 Err(SourceError::Stale) => {}
@@ -215,18 +196,6 @@ impl CachedSource {
         self.resolve_again(user, dir, name, &file).await?;
         let (file, change) = self.directories.open_by_name(user, dir, name).await?;
         if file.state().gone { Err(SourceError::Stale) } else { Ok((file, change)) }
-    }
-
-    /// See [`DirectoryCache::check_name`](crate::directory::DirectoryCache::check_name). `None` in an outage that
-    /// `serve_stale` may cover.
-    pub(crate) async fn check_name(
-        &self,
-        user: &Credentials,
-        at: (&Arc<CachedFile>, &[u8]),
-        is_open: bool,
-        began: Instant,
-    ) -> Result<Option<(Arc<CachedFile>, u64)>, SourceError> {
-        self.attributes.unless_outage(Box::pin(self.directories.check_name(user, at, is_open, began)).await)
     }
 
     /// Resolves a name at the source after it has led to an object that no longer exists.
@@ -263,19 +232,6 @@ impl CachedSource {
             _ => self.directories.lookup_at_source(user, &dir, page.name(index), Instant::now()).await,
         };
         found.is_ok_and(|file| file.key() != vanished.key())
-    }
-
-    /// As [`CachedSource::lookup_to_open`], if that needs neither a request nor a wait.
-    pub fn lookup_to_open_now(
-        self: &Arc<Self>,
-        user: &Credentials,
-        dir: &CachedFile,
-        name: &[u8],
-    ) -> Option<(Arc<CachedFile>, u64)> {
-        if self.attributes.needs_check(dir, self.directories.ask()) {
-            return None;
-        }
-        self.directories.open_now(user, dir, name, Instant::now())
     }
 
     /// Resolves a name from the cache; `None` if that needs a request.

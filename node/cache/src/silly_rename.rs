@@ -30,11 +30,6 @@ impl OpenPin for SillyRename {
     }
 }
 
-impl SillyRename {
-    /// Removes the name, as dropping the value does.
-    pub fn remove(self) {}
-}
-
 /// Removes the name in the background. If the node stops first, a `.nfs.forebay-…` file remains, as after the crash of
 /// a Linux client.
 impl Drop for SillyRename {

@@ -43,41 +43,9 @@ impl Version {
         number
     }
 
-    /// Makes the version stable once the source's clock has advanced and the attributes are unchanged.
-    pub(crate) fn become_stable(&mut self, attributes: &FileAttributes) {
-        debug_assert!(!self.is_stable(), "the version is already stable");
-        *self = Self::stable(attributes);
-    }
-
-    /// Makes the version tentative, because a mutation may be in flight that leaves the attributes unchanged.
-    pub(crate) fn become_tentative(&mut self, number: u64) {
-        debug_assert!(self.is_stable(), "the version is already tentative");
-        *self = Self::tentative(number);
-    }
-
     /// Replaces a tentative ID, because this node may have missed a mutation that left the attributes unchanged.
     pub(crate) fn renumber(&mut self, number: u64) {
         debug_assert!(!self.is_stable(), "only a tentative version can be renumbered");
         *self = Self::tentative(number);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use forebay_vfs::FileKind;
-
-    use super::*;
-    use crate::policy::tests::attributes;
-
-    #[test]
-    fn version_switches_between_tentative_and_stable() {
-        let attributes = attributes(FileKind::Regular, 100);
-        let mut version = Version::tentative(7);
-        version.renumber(8);
-        assert_eq!((version.number(), version.is_stable()), (8, false));
-        version.become_stable(&attributes);
-        assert_eq!(version, Version::stable(&attributes));
-        version.become_tentative(9);
-        assert_eq!(version, Version::tentative(9));
     }
 }

@@ -27,8 +27,12 @@ use forebay_vfs::{
 use super::{CachedFile, CachedSource, SILLY_RENAME_PREFIX};
 use crate::{
     CHUNK, NO_ENTRY,
+    context::Fact,
     directory::{ListRequest, Reader},
+    fact_reads::value,
+    facts::Value,
     file::{Needs, Validated},
+    for_client,
     freshness::Operation,
     journal::Subject,
     unlinking::Named,
@@ -164,7 +168,7 @@ impl CachedVolume {
         let needs_check = call.purpose == Use::Ask && self.0.directories.lookup_needs_check(user, dir, name);
         let lookup = pin!(async {
             if needs_check
-                && let Some((file, _)) = self.0.check_name(user, (dir, name), false, call.began).await?
+                && let Some((file, _)) = self.0.directories.check_name(user, (dir, name), false, call.began).await?
                 && file.state().has_names()
             {
                 return Ok(file);
@@ -310,7 +314,7 @@ impl CachedVolume {
     async fn plan_unlink(&self, user: &Credentials, entry: &Named<'_>, needs_pin: NeedsPin<'_>) -> UnlinkPlan {
         let file = entry.object.clone().filter(|file| file.kind() == FileKind::Regular && needs_pin(&**file));
         let Some(file) = file else { return UnlinkPlan::Unlink };
-        match self.0.keep_open(user, &file).await.ok().flatten() {
+        match self.0.remote().keep_open(&for_client(user), &file.id()).await.ok().flatten() {
             Some(pin) => UnlinkPlan::Pin(file, pin),
             None => UnlinkPlan::SillyRename(file),
         }
@@ -338,7 +342,7 @@ impl Volume for CachedVolume {
     }
 
     fn root_now(&self) -> Option<Arc<dyn Object>> {
-        self.0.root_now().map(|root| root as _)
+        self.0.attributes.root_now().map(|root| root as _)
     }
 
     async fn root(&self, user: &Credentials) -> Result<Arc<dyn Object>> {
@@ -387,7 +391,7 @@ impl Volume for CachedVolume {
             Use::Exact => self.on(user, &file, exact()).await?.attributes,
             _ => self.on(user, &file, pin!(self.validate(user, &file, operation, call.began))).await?.attributes,
         };
-        Ok(self.0.attributes.client_attributes(&file.state(), attributes))
+        Ok(self.0.attributes.client_attributes(&file.state(), &attributes))
     }
 
     fn last_attributes(&self, object: &dyn Object) -> Option<FileAttributes> {
@@ -434,7 +438,8 @@ impl Volume for CachedVolume {
         // A mutation through another filehandle would not recall it, and a holder opens the file without a revalidation.
         let is_servable = |file: &CachedFile| {
             let state = file.state();
-            file.kind() != FileKind::Regular || state.attributes.links <= 1 && self.0.data.is_whole(file, &state)
+            file.kind() != FileKind::Regular
+                || state.attributes.links <= 1 && state.young_until().is_none() && self.0.data.is_whole(file, &state)
         };
         !self.0.is_overlapping() && downcast(object).is_ok_and(is_servable)
     }
@@ -451,8 +456,9 @@ impl Volume for CachedVolume {
         let dir = downcast(dir).ok()?;
         match call.purpose {
             Use::OpenToWrite => None,
+            Use::Open if self.0.attributes.needs_check(dir, self.0.directories.ask()) => None,
             Use::Open => {
-                let (object, change) = self.0.lookup_to_open_now(user, dir, name)?;
+                let (object, change) = self.0.directories.open_now(user, dir, name, Instant::now())?;
                 self.0.prefetcher.on_open(user, (dir, name), &object);
                 Some(Ok(Found { object, change }))
             }
@@ -491,7 +497,7 @@ impl Volume for CachedVolume {
             None,
             file,
             |_| read_needs(offset),
-            |file| self.0.data.read_now(file, (offset, count), operation, call.began),
+            |file| self.0.data.read_now(file, (offset, count), operation, call),
         )
     }
 
@@ -504,7 +510,7 @@ impl Volume for CachedVolume {
         call: Call,
     ) -> Result<(Bytes, bool)> {
         let (file, operation) = (downcast_arc(file)?, self.0.directories.operation(call.purpose));
-        let read = pin!(self.0.data.read(user, &file, (offset, count), operation, call.began));
+        let read = pin!(self.0.data.read(user, &file, (offset, count), operation, call));
         self.demand(user, &file, read_needs(offset), read).await
     }
 
@@ -632,7 +638,7 @@ impl Volume for CachedVolume {
 
     async fn keep_open(&self, user: &Credentials, file: &Arc<dyn Object>) -> Result<Option<Box<dyn OpenPin>>> {
         let file: Arc<CachedFile> = downcast_arc(file)?;
-        match self.0.keep_open(user, &file).await {
+        match self.0.remote().keep_open(&for_client(user), &file.id()).await {
             Err(SourceError::Stale) => {
                 let pin = self.0.data.retain(file.clone());
                 // The caller pins many files, and need not wait for the repair.
@@ -646,12 +652,12 @@ impl Volume for CachedVolume {
 
     fn tell_access(&self, user: &Credentials, file: &Arc<dyn Object>) {
         if let Ok(file) = downcast_arc(file) {
-            self.0.touch_atime(user, &file);
+            self.0.data.touch_atime(user, &file);
         }
     }
 
     async fn open_to_write(&self, user: &Credentials, file: &Arc<dyn Object>) -> Result<()> {
-        self.0.open_to_write(user, downcast(&**file)?).await
+        self.0.remote().open_to_write(&for_client(user), &file.id()).await
     }
 
     async fn read_link(&self, user: &Credentials, link: &Arc<dyn Object>) -> Result<Bytes> {
@@ -726,8 +732,8 @@ impl Volume for CachedVolume {
         if call.purpose == Use::Exact {
             return self.on(user, &file, self.0.acl_at_source(user, &file)).await;
         }
-        self.or_stored(self.on(user, &file, self.0.acl(user, &file, call)).await, || self.0.names.acl(user, &file))
-            .await
+        let acl = value!(self.on(user, &file, self.0.fact(user, &file, Fact::Acl, call)).await, Value::Acl);
+        self.or_stored(acl, || self.0.names.acl(user, &file)).await
     }
 
     async fn set_acl(&self, user: &Credentials, object: &Arc<dyn Object>, acl: &Acl) -> Result<()> {
@@ -736,7 +742,7 @@ impl Volume for CachedVolume {
     }
 
     async fn referral(&self, user: &Credentials, dir: &Arc<dyn Object>, name: &[u8]) -> Result<Referral> {
-        self.0.remote().referral(&crate::for_client(user), &dir.id(), name).await
+        self.0.remote().referral(&for_client(user), &dir.id(), name).await
     }
 
     fn data_holders(&self, file: &dyn Object, offset: u64) -> Vec<NodeId> {
@@ -773,12 +779,13 @@ impl Volume for CachedVolume {
 
     async fn xattr_get(&self, user: &Credentials, object: &Arc<dyn Object>, name: &[u8], call: Call) -> Result<Bytes> {
         let file = downcast_arc(object)?;
-        self.on(user, &file, self.0.xattr_get(user, &file, name, call)).await
+        let fact = self.0.fact(user, &file, Fact::Xattr(Bytes::copy_from_slice(name)), call);
+        value!(self.on(user, &file, fact).await, Value::Bytes)
     }
 
     async fn xattr_list(&self, user: &Credentials, object: &Arc<dyn Object>, call: Call) -> Result<Vec<Bytes>> {
         let file = downcast_arc(object)?;
-        self.on(user, &file, self.0.xattr_list(user, &file, call)).await
+        value!(self.on(user, &file, self.0.fact(user, &file, Fact::XattrNames, call)).await, Value::Names)
     }
 
     async fn xattr_set(

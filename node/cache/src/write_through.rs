@@ -12,18 +12,19 @@ use forebay_vfs::{
     Credentials, FileAttributes, FileKind, NewObject, SetAttributes, SourceError, XattrSet,
     acl::Acl,
     remote::{
-        CreateResult, DirectoryChange, OpenPin, SourceCalls as _, WccData,
+        CreateResult, DirectoryChange, SourceCalls as _, WccData,
         relink::{Relink, Relinked},
     },
-    volume::WriteDone,
+    volume::{Use, WriteDone},
 };
 
 use super::{
     CHUNK, CachedFile, CachedSource, SillyRename,
     data::chunk_length,
     directory::record_name,
-    file::{CarriedContent, MutationOutcome, RequestStamp},
+    file::{CarriedContent, MutationOutcome},
     for_client,
+    freshness::Operation,
     inheritance::{leaves_data, may_inherit, proposal},
     source_clock::Witness,
     unlinking::Named,
@@ -95,6 +96,7 @@ impl<'a> Mutation<'a> {
     }
 
     fn finish(&self, after: Option<&FileAttributes>, carried: Option<CarriedContent>) {
+        self.source.attributes.own_writes.record(self.file.key(), after);
         let mut state = self.file.state();
         state.check_inheritance(self.unchanged);
         // Another mutation may have begun during the cache update.
@@ -185,20 +187,6 @@ impl CachedSource {
         Some(updated_chunks)
     }
 
-    /// Keeps a file open at the source, so that it remains usable after its last link is removed.
-    pub async fn keep_open(
-        &self,
-        user: &Credentials,
-        file: &CachedFile,
-    ) -> Result<Option<Box<dyn OpenPin>>, SourceError> {
-        self.context.remote.keep_open(&for_client(user), &file.id()).await
-    }
-
-    /// Checks that the source allows the user to open the file for writing.
-    pub async fn open_to_write(&self, user: &Credentials, file: &CachedFile) -> Result<(), SourceError> {
-        self.context.remote.open_to_write(&for_client(user), &file.id()).await
-    }
-
     /// Sends COMMIT to the source and returns its write verifier.
     pub async fn commit(&self, user: &Credentials, file: &CachedFile) -> Result<u64, SourceError> {
         let stamp = self.attributes.stamp_request();
@@ -252,13 +240,8 @@ impl CachedSource {
         exclusive: bool,
         set: &SetAttributes,
     ) -> Result<(Arc<CachedFile>, bool, DirectoryChange), SourceError> {
-        let set = &*self.for_new_entry(user, dir, set).await?;
-        let mutation = Mutation::begin(self, dir);
-        let stamp = self.attributes.stamp_request();
-        let created = self.context.remote.create(&for_client(user), &dir.id(), name, exclusive, set).await;
-        let created = created.map_err(|error| self.attributes.mark_if_stale(dir, error))?;
-        let (file, change) = self.admit_created(user, mutation, name, &created, stamp).await;
-        Ok((file, created.created, change))
+        let (set, ctx, id) = (self.for_new_entry(user, dir, set).await?, for_client(user), dir.id());
+        self.add_entry(user, (dir, name), self.context.remote.create(&ctx, &id, name, exclusive, &set)).await
     }
 
     /// Creates an object other than a regular file.
@@ -270,22 +253,19 @@ impl CachedSource {
         object: &NewObject,
         set: &SetAttributes,
     ) -> Result<(Arc<CachedFile>, DirectoryChange), SourceError> {
-        let set = &*self.for_new_entry(user, dir, set).await?;
-        let mutation = Mutation::begin(self, dir);
-        let stamp = self.attributes.stamp_request();
-        let created = self.context.remote.make(&for_client(user), &dir.id(), name, object, set).await;
-        let created = created.map_err(|error| self.attributes.mark_if_stale(dir, error))?;
-        Ok(self.admit_created(user, mutation, name, &created, stamp).await)
+        let (set, ctx, id) = (self.for_new_entry(user, dir, set).await?, for_client(user), dir.id());
+        let made = self.add_entry(user, (dir, name), self.context.remote.make(&ctx, &id, name, object, &set)).await;
+        made.map(|(file, _, change)| (file, change))
     }
 
-    async fn admit_created(
+    async fn add_entry(
         &self,
         user: &Credentials,
-        mutation: Mutation<'_>,
-        name: &[u8],
-        created: &CreateResult,
-        stamp: RequestStamp,
-    ) -> (Arc<CachedFile>, DirectoryChange) {
+        (dir, name): (&CachedFile, &[u8]),
+        request: impl Future<Output = Result<CreateResult, SourceError>>,
+    ) -> Result<(Arc<CachedFile>, bool, DirectoryChange), SourceError> {
+        let (mutation, stamp) = (Mutation::begin(self, dir), self.attributes.stamp_request());
+        let created = request.await.map_err(|error| self.attributes.mark_if_stale(dir, error))?;
         if created.created {
             self.context.clock.observe(created.object.attributes.changed, mutation.began, Witness::OwnMutation);
             self.context.journal.see_creation(&created.object.attributes);
@@ -293,7 +273,7 @@ impl CachedSource {
         let file = self.data.admit_object(user, &created.object, None, (stamp, Fill::Read)).await;
         record_name(&file, (mutation.file, name), stamp);
         let change = self.end_directory(mutation, &created.directory, &[(name, Some(file.key()))], Some(name));
-        (file, change)
+        Ok((file, created.created, change))
     }
 
     /// Ends a mutation of a directory, which may have `added` a name. Its dentries stay cached, with `names` applied, if no
@@ -580,7 +560,8 @@ impl CachedSource {
         let (mut copied, mut verifier) = (0, 0);
         while copied < length.min(COPY_MAX) {
             let count = (length - copied).min(CHUNK - (offset + copied) % CHUNK);
-            let read = self.read(user, from, offset + copied, count as usize).await;
+            let read =
+                self.data.read(user, from, (offset + copied, count as usize), Operation::Data, Use::Data.now()).await;
             let written = match read {
                 Ok((data, _)) if data.is_empty() => break,
                 Ok((data, _)) => self.write(user, to, at + copied, data, false).await,

@@ -90,7 +90,7 @@ impl CachedSource {
         self.attributes.attributes_at_source(&user, &file).await?;
         let (version, size) = {
             let state = file.state();
-            (state.version, state.attributes.size)
+            (state.data_version(), state.attributes.size)
         };
         let is_wanted = || version.is_stable() && file.state().version == version && bytes >= size / 2;
         let indices = stream::iter(0..size.div_ceil(CHUNK)).take_while(|_| std::future::ready(is_wanted()));

@@ -99,6 +99,9 @@ pub trait ExportCache: Send + Sync {
     /// A mutation in flight has left the data of a file that this node owns unchanged.
     fn propose_inheritance(&self, _inheritance: Inheritance) {}
 
+    /// A write through a peer has set this mtime of a file that this node owns.
+    fn written(&self, _file: FileKey, _modified: forebay_vfs::Time) {}
+
     /// The file owner has confirmed that two versions have the same data.
     fn inherit(&self, _inheritance: Inheritance) {}
 

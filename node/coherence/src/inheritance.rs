@@ -1,5 +1,5 @@
-//! Messages about file versions that have the same data as an earlier one. All are best effort: if one is lost, the
-//! data is fetched again.
+//! Messages that let a file's data stay cached: about versions that have the same data as an earlier one, and about mtimes
+//! that hide no later write. All are best effort: if one is lost, or a node of 0.4.0 refuses it, the data is fetched again.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,7 +8,8 @@ use forebay_cluster::{
     control::{Handler, Topic},
     rpc::{self, Postcard, Rpc, Service},
 };
-use forebay_meta::state::NodeId;
+use forebay_meta::state::{FileKey, NodeId};
+use forebay_vfs::Time;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +27,8 @@ enum Request {
     Propose { export: String, inheritance: Inheritance },
     /// From the file owner to all nodes.
     Announce { export: String, confirmed: Vec<Inheritance> },
+    /// To the file owner: the latest mtime that the writes under a shared intent have set.
+    Written { export: String, file: FileKey, modified: Time },
 }
 
 impl Rpc for Request {
@@ -39,8 +42,16 @@ impl Rpc for Request {
 impl Coherence {
     /// Passes the result of a mutation to the file owner. Call it before the write intent is released.
     pub async fn propose_inheritance(&self, export: &str, inheritance: Inheritance) {
-        let request = Request::Propose { export: export.to_owned(), inheritance };
-        match self.route(inheritance.file) {
+        self.tell_owner(inheritance.file, Request::Propose { export: export.to_owned(), inheritance }).await;
+    }
+
+    /// Tells the file owner an mtime that the release of a write intent does not carry.
+    pub(crate) async fn report_written(&self, export: String, file: FileKey, modified: Time) {
+        self.tell_owner(file, Request::Written { export, file, modified }).await;
+    }
+
+    async fn tell_owner(&self, file: FileKey, request: Request) {
+        match self.route(file) {
             Route::At(owner) => drop(self.exchange(owner, &request, Request::TIMEOUT).await),
             Route::Mine => self.apply_inheritance(request),
             Route::Nobody => {}
@@ -61,11 +72,13 @@ impl Coherence {
     }
 
     fn apply_inheritance(&self, request: Request) {
-        let (Request::Propose { export, .. } | Request::Announce { export, .. }) = &request;
+        let (Request::Propose { export, .. } | Request::Announce { export, .. } | Request::Written { export, .. }) =
+            &request;
         let Some(cache) = self.export_cache(export) else { return };
         match request {
             Request::Propose { inheritance, .. } => cache.propose_inheritance(inheritance),
             Request::Announce { confirmed, .. } => confirmed.into_iter().for_each(|it| cache.inherit(it)),
+            Request::Written { file, modified, .. } => cache.written(file, modified),
         }
     }
 }

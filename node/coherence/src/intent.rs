@@ -148,6 +148,12 @@ impl WriteIntent {
         self.write().mark_executed();
     }
 
+    /// Tells the file owner the latest mtime of the writes under this intent, in the background.
+    pub(super) fn report_written(&self, modified: forebay_vfs::Time) {
+        let (coherence, export, key) = (self.write().coherence.clone(), self.write().export.clone(), self.write().key);
+        tokio::spawn(async move { coherence.report_written(export, key, modified).await });
+    }
+
     /// Subscribes to ring changes, which may move the object to another file owner.
     pub(super) fn ring_changes(&self) -> watch::Receiver<u64> {
         self.write().coherence.ring_epoch.subscribe()

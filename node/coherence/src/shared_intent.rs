@@ -12,7 +12,7 @@ use std::{
 };
 
 use forebay_meta::state::FileKey;
-use forebay_vfs::{FileAttributes, SourceError};
+use forebay_vfs::{FileAttributes, SourceError, Time};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OnceCell, watch};
 
@@ -47,6 +47,8 @@ struct Members {
     idle_since: Instant,
     /// The post-operation attributes, if there was only one mutation.
     after: Option<FileAttributes>,
+    /// The latest mtime after any of them.
+    modified: Option<Time>,
 }
 
 type OpenIntents = Arc<Mutex<HashMap<FileKey, Arc<SharedIntent>>>>;
@@ -129,7 +131,8 @@ impl SharedIntent {
     /// Creates a shared intent with one member.
     fn new() -> Self {
         let now = Instant::now();
-        let members = Members { in_flight: 1, total: 1, is_closed: false, idle_since: now, after: None };
+        let members =
+            Members { in_flight: 1, total: 1, is_closed: false, idle_since: now, after: None, modified: None };
         Self {
             since: now,
             intent: OnceCell::new(),
@@ -206,8 +209,14 @@ async fn release_when_idle(
         }
     }
     let intent = shared.intent.get().and_then(|intent| intent.as_ref().ok()?.lock().take());
-    let after = shared.members.lock().after.take();
+    let (after, modified) = {
+        let mut members = shared.members.lock();
+        (members.after.take(), members.modified)
+    };
     if let Some(intent) = intent {
+        if let (None, Some(modified)) = (&after, modified) {
+            intent.report_written(modified);
+        }
         intent.release(after.as_ref()).await;
     }
     shared.is_released.send_replace(true);
@@ -228,6 +237,7 @@ impl Drop for Member<'_> {
         let mut open = self.open.lock();
         let mut members = self.shared.members.lock();
         members.in_flight -= 1;
+        members.modified = members.modified.max(self.after.as_ref().map(|after| after.modified));
         if members.in_flight > 0 {
             return;
         }

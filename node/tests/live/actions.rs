@@ -23,7 +23,7 @@ fn cluster() -> Farm {
     // `large` exceeds the stores of all nodes.
     for (name, size) in [("my scene/a", 9), ("mixed/a", 9), ("mixed/secret", 9), ("new/a", 9), ("large/a", 200 << 20)] {
         fs::create_dir_all(tree.join(name).parent().unwrap()).unwrap();
-        fs::write(tree.join(name), vec![1; size]).unwrap();
+        forebay_fixtures::write_old(tree.join(name), vec![1; size]).unwrap();
     }
     fs::set_permissions(tree.join("mixed/secret"), fs::Permissions::from_mode(0o000)).unwrap();
     for node in 0..3 {

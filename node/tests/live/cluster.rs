@@ -11,7 +11,7 @@ use crate::{
 
 fn three_nodes() -> Farm {
     let mut farm = Farm::new(3);
-    std::fs::write(farm.home.path().join("tree/file"), vec![7; 1 << 20]).unwrap();
+    forebay_fixtures::write_old(farm.home.path().join("tree/file"), vec![7; 1 << 20]).unwrap();
     for (node, zone) in ["a", "b", "c"].into_iter().enumerate() {
         farm.start_with(node, &[format!("--zone={zone}")]);
     }

@@ -22,7 +22,7 @@ async fn several_disks_are_warmed_as_a_user_and_their_size_is_predicted() {
     let home = farm.home.path().to_owned();
     let (show, disks) = (home.join("tree/show"), ["one", "two"].map(|name| home.join(name)));
     fs::create_dir_all(&show).unwrap();
-    (0..64).for_each(|file| fs::write(show.join(file.to_string()), vec![1; 200 << 10]).unwrap());
+    (0..64).for_each(|file| forebay_fixtures::write_old(show.join(file.to_string()), vec![1; 200 << 10]).unwrap());
     chown(&show, Some(1000), Some(1000)).unwrap();
     fs::set_permissions(&show, Permissions::from_mode(0o770)).unwrap();
     farm.start_standalone(FILER, &[format!("--export=/vol=file://{}", home.join("tree").display())]);

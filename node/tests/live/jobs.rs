@@ -27,7 +27,7 @@ fn cluster(options: &'static str, cache_mib: u64, files: &[(String, u64)]) -> Fa
     for (name, size) in files {
         let path = farm.home.path().join("tree").join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fs::write(path, vec![1; *size as usize]).unwrap();
+        forebay_fixtures::write_old(path, vec![1; *size as usize]).unwrap();
     }
     (0..3).for_each(|node| start(&mut farm, node, cache_mib));
     farm.wait_for_ring();
@@ -111,7 +111,7 @@ fn files_that_have_just_changed_are_pinned_completely() {
     // Two of the three nodes are not the file owner.
     for node in 0..3 {
         for (name, mib) in [("small", 1), ("large", 8)] {
-            fs::write(tree.join(name), vec![1 + node as u8; (mib * MIB) as usize]).unwrap();
+            forebay_fixtures::write_old(tree.join(name), vec![1 + node as u8; (mib * MIB) as usize]).unwrap();
             let path = format!("/tree/{name}");
             let text = run(&farm, node, &["pin", &path, "--this-node"]);
             assert!(text.contains("1 pinned") && pinned_mib(&farm)[node] == mib, "{text}{:?}", pinned_mib(&farm));
@@ -162,7 +162,9 @@ fn pin_finds_new_files_and_its_record_follows_unpin_and_the_export() {
     let farm = cluster("no_root_squash,policy=read-mostly", 110, &files);
     let follower = (farm.leader() + 1) % 3;
     run(&farm, follower, &["warm", "/tree/set"]);
-    (0..12).for_each(|number| fs::write(farm.home.path().join(format!("tree/set/{number}/new")), "new").unwrap());
+    (0..12).for_each(|number| {
+        forebay_fixtures::write_old(farm.home.path().join(format!("tree/set/{number}/new")), "new").unwrap()
+    });
     let text = run(&farm, follower, &["pin", "/tree/set"]);
     assert!(text.contains("25 pinned"), "{text}");
     assert!(!forebay(farm.admin(follower), &["unpin", "/tree/set", "/typo"]).status.success());
@@ -181,7 +183,7 @@ fn pin_releases_files_that_were_replaced_or_deleted_also_before_a_restart() {
     let (set, pinned) = (farm.home.path().join("tree/set"), |farm: &Farm| pinned_mib(farm).iter().sum::<u64>());
     run(&farm, 0, &["pin", "/tree/set", "/tree/other"]);
     assert_eq!(pinned(&farm), 15);
-    fs::write(set.join("new"), vec![1; 16 << 20]).unwrap();
+    forebay_fixtures::write_old(set.join("new"), vec![1; 16 << 20]).unwrap();
     fs::rename(set.join("new"), set.join("replaced")).unwrap();
     fs::remove_file(set.join("deleted")).unwrap();
     farm.kill(1);

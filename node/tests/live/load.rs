@@ -20,7 +20,7 @@ pub fn create_files(farm: &Farm) {
         let dir = farm.home.path().join("tree").join(dir);
         std::fs::create_dir(&dir).unwrap();
         for file in 0..files {
-            std::fs::write(dir.join(format!("{file}")), vec![file as u8; (kib << 10) as usize]).unwrap();
+            forebay_fixtures::write_old(dir.join(format!("{file}")), vec![file as u8; (kib << 10) as usize]).unwrap();
         }
     }
 }

@@ -121,7 +121,9 @@ async fn busiest_user_directory_and_file_are_summed_over_the_nodes() {
     fs::create_dir_all(farm.home.path().join("tree/lib/many")).unwrap();
     let many: Vec<_> = (0..90).map(|number| format!("/tree/lib/many/{number}")).collect();
     let hot = "/tree/lib/hot\x1b".to_owned();
-    many.iter().chain([&hot]).for_each(|path| fs::write(farm.home.path().join(&path[1..]), "data").unwrap());
+    many.iter()
+        .chain([&hot])
+        .for_each(|path| forebay_fixtures::write_old(farm.home.path().join(&path[1..]), "data").unwrap());
     let mut sessions = Vec::new();
     for node in 0..3 {
         sessions.push(farm.client(node, &format!("reader {node}")).await);
@@ -146,7 +148,9 @@ async fn busiest_user_directory_and_file_are_summed_over_the_nodes() {
 async fn one_evict_makes_every_node_read_the_source() {
     let farm = cluster(3, "no_root_squash,policy=read-mostly,delegations=off");
     let write = |text: &str| {
-        (0..9).for_each(|number| fs::write(farm.home.path().join(format!("tree/{number}")), text).unwrap())
+        (0..9).for_each(|number| {
+            forebay_fixtures::write_old(farm.home.path().join(format!("tree/{number}")), text).unwrap()
+        })
     };
     let read_all = async || {
         let mut seen = std::collections::BTreeSet::new();

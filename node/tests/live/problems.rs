@@ -101,8 +101,8 @@ fn problems_of_sources_disks_and_backups_appear_and_clear() {
 fn failed_pin_and_rule_without_exports_are_problems() {
     let mut farm = Farm::new(0);
     let home = farm.home.path().to_owned();
-    fs::write(home.join("tree/small"), "content").unwrap();
-    fs::write(home.join("tree/too-large"), vec![1; 40 << 20]).unwrap();
+    forebay_fixtures::write_old(home.join("tree/small"), "content").unwrap();
+    forebay_fixtures::write_old(home.join("tree/too-large"), vec![1; 40 << 20]).unwrap();
     let node = [
         format!("--export=/t={},no_root_squash", farm.source_url("/tree")),
         format!("--export=/all=nfs://{}/,discover=on,127.0.0.0/8", farm.nfs(1)),

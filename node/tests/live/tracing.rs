@@ -50,7 +50,7 @@ async fn trace_shows_the_calls_of_all_nodes_and_its_list_warms_their_files() {
     let (farm, odd) = (cluster(3, "no_root_squash"), b"caf\xe9\n\x1b[2J");
     let (tree, list) = (farm.home.path().join("tree"), farm.home.path().join("list"));
     for name in [&b"plain"[..], odd, b"unread"] {
-        fs::write(tree.join(std::ffi::OsStr::from_bytes(name)), vec![7; 3 << 20]).unwrap();
+        forebay_fixtures::write_old(tree.join(std::ffi::OsStr::from_bytes(name)), vec![7; 3 << 20]).unwrap();
     }
     run(&farm, 0, &["warm", "/tree/unread"]);
     let text = begin_trace(&farm, &["--uid=0", "--save-files", list.to_str().unwrap()]);
@@ -88,7 +88,7 @@ fn rows_of_a_check_show_the_data_of_each_export() {
     let tree = farm.home.path().join("tree");
     fs::create_dir(tree.join("inner")).unwrap();
     for name in ["outer", "inner/warm", "inner/cold"] {
-        fs::write(tree.join(name), vec![7; 3 << 20]).unwrap();
+        forebay_fixtures::write_old(tree.join(name), vec![7; 3 << 20]).unwrap();
     }
     run(
         &farm,

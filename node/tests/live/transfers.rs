@@ -1,7 +1,5 @@
 //! Cached data stays in the cluster when a node drains or is killed, and stays where it is when one restarts.
 
-use std::fs;
-
 use forebay_client::{Session, SessionOptions};
 use forebay_fixtures::{model::pattern, ops};
 use forebay_proto::nfs4::{OpReply, Stateid};
@@ -37,7 +35,7 @@ fn warm_with(farm: Farm, extra: &[String]) -> Farm {
 fn started(mut farm: Farm, extra: &[String]) -> Farm {
     for file in 0..FILES {
         let path = farm.home.path().join(format!("tree/{file}"));
-        fs::write(path, vec![file as u8; SIZES[file as usize % 2] as usize]).unwrap();
+        forebay_fixtures::write_old(path, vec![file as u8; SIZES[file as usize % 2] as usize]).unwrap();
     }
     (0..3).for_each(|node| start(&mut farm, node, if node == 2 { extra } else { &[] }));
     farm.wait_for_ring();
@@ -86,7 +84,7 @@ async fn restart_moves_nothing_and_drain_moves_the_disk() {
 async fn parts_of_chunks_survive_a_restart_and_a_drain() {
     let mut farm = Farm::new(3);
     farm.options = "no_root_squash,prefetch=off";
-    fs::write(farm.home.path().join("tree/large"), pattern(100 << 20)).unwrap();
+    forebay_fixtures::write_old(farm.home.path().join("tree/large"), pattern(100 << 20)).unwrap();
     let mut farm = started(farm, &[]);
     // This returns once the version of a later file is stable.
     run(&farm, 0, &["warm", "/tree/0"]);

@@ -699,7 +699,7 @@ async fn drain_hands_off_chunks_in_ram() {
     let mut farm = three_nodes(&[]);
     let names: Vec<String> = (0..12).map(|number| format!("large-{number}")).collect();
     for name in &names {
-        std::fs::write(farm.home.path().join("tree").join(name), vec![7; 1 << 20]).unwrap();
+        forebay_fixtures::write_old(farm.home.path().join("tree").join(name), vec![7; 1 << 20]).unwrap();
     }
     // Wait for stable versions: data read under a tentative version is not retained.
     tokio::time::sleep(Duration::from_secs(3)).await;

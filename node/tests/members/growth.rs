@@ -35,7 +35,7 @@ async fn filehandle_table_rows_are_removed_only_with_their_files() {
     let (remover, user) = (farm.client(0, "a").await, farm.client(1, "b").await);
     let mut handles = Vec::new();
     for name in ["removed", "replaced", "linked", "open", "replacement"] {
-        std::fs::write(farm.home.path().join("tree").join(name), vec![7; 1 << 20]).unwrap();
+        forebay_fixtures::write_old(farm.home.path().join("tree").join(name), vec![7; 1 << 20]).unwrap();
         handles.push(
             value!(run_retrying(&user, || ops::at_then(&format!("/table/{name}"), [ops::getfh()])).await, GetFh).handle,
         );

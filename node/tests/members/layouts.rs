@@ -81,7 +81,7 @@ async fn layouts_direct_clients_to_stripe_owners() {
     (0..3).for_each(|node| farm.start_with(node, &["--client-address=advertised".into()]));
     farm.wait_for_ring();
     let data: Vec<u8> = (0..SIZE).map(|at| (at / 7) as u8).collect();
-    std::fs::write(farm.home.path().join("tree/large"), &data).unwrap();
+    forebay_fixtures::write_old(farm.home.path().join("tree/large"), &data).unwrap();
     std::fs::write(farm.home.path().join("tree/small"), "small").unwrap();
     let session = farm.client(0, "a").await;
     // A node fetches the other nodes' client addresses in the background.
@@ -176,7 +176,7 @@ async fn no_layout_is_granted_for_a_file_that_data_servers_cannot_read() {
     farm.wait_for_ring();
     let tree = farm.home.path().join("tree");
     for name in ["large", "refused"] {
-        std::fs::write(tree.join(name), vec![1; SIZE]).unwrap();
+        forebay_fixtures::write_old(tree.join(name), vec![1; SIZE]).unwrap();
     }
     // Data servers read as the file's owner, who has no read permission here.
     std::os::unix::fs::chown(tree.join("refused"), Some(4001), None).unwrap();
@@ -202,7 +202,7 @@ async fn connection_error_in_a_layout_return_recalls_the_clients_layouts() {
     let mut farm = Farm::new(1);
     farm.start_with(0, &["--client-address=advertised".into()]);
     farm.wait_for_ring();
-    std::fs::write(farm.home.path().join("tree/large"), vec![1; SIZE]).unwrap();
+    forebay_fixtures::write_old(farm.home.path().join("tree/large"), vec![1; SIZE]).unwrap();
     let options = SessionOptions { is_called: true, minor_version: 1, ..SessionOptions::new(farm.nfs(0), "a", 0, 0) };
     let Holder { session, mut callbacks, .. } = Holder::connect(options, OnRecall::Return).await;
     let device = stripe_owners(&session).await[0].device;
@@ -227,7 +227,7 @@ async fn client_that_cannot_reach_a_running_node_loses_its_layouts_and_is_named(
     (0..3).for_each(|node| farm.start_with(node, &["--client-address=advertised".into()]));
     farm.wait_for_ring();
     farm.wait_for_voters();
-    std::fs::write(farm.home.path().join("tree/large"), vec![1; SIZE]).unwrap();
+    forebay_fixtures::write_old(farm.home.path().join("tree/large"), vec![1; SIZE]).unwrap();
     let (firewalled, unlucky) = (farm.client(0, "firewalled").await, farm.client(0, "unlucky").await);
     let mut devices = std::collections::HashMap::new();
     while devices.len() < 3 {
@@ -262,7 +262,7 @@ async fn kernels_that_accept_only_whole_file_layouts_get_them() {
     let mut farm = Farm::new(1);
     farm.start_with(0, &["--client-address=advertised".into()]);
     farm.wait_for_ring();
-    std::fs::write(farm.home.path().join("tree/large"), vec![1; SIZE]).unwrap();
+    forebay_fixtures::write_old(farm.home.path().join("tree/large"), vec![1; SIZE]).unwrap();
     let session = farm.client(0, "a").await;
     let get = |stateid| {
         let Op::LayoutGet(args) = layouts::get(stateid, 0) else { unreachable!() };

@@ -142,7 +142,9 @@ fn run(farm: &Farm, arguments: &[&str]) -> std::process::Output {
 fn warm_and_stop(program: Option<std::ffi::OsString>) -> Farm {
     let mut farm = Farm::new(3);
     farm.program = program;
-    (0..60).for_each(|file| std::fs::write(farm.home.path().join(format!("tree/{file}")), [file; 4_096]).unwrap());
+    (0..60).for_each(|file| {
+        forebay_fixtures::write_old(farm.home.path().join(format!("tree/{file}")), [file; 4_096]).unwrap()
+    });
     start_with_stores(&mut farm);
     farm.wait_for_voters();
     assert!(run(&farm, &["warm", "/tree"]).status.success());
@@ -182,7 +184,9 @@ fn stopped_cluster_keeps_its_cache_through_an_upgrade_from_the_previous_release(
 #[test]
 fn drain_reports_what_it_has_not_moved() {
     let mut farm = Farm::new(3);
-    (0..64).for_each(|file| std::fs::write(farm.home.path().join(format!("tree/{file}")), [file; 4_096]).unwrap());
+    (0..64).for_each(|file| {
+        forebay_fixtures::write_old(farm.home.path().join(format!("tree/{file}")), [file; 4_096]).unwrap()
+    });
     let cache = format!("--cache={}", farm.home.path().join("cache").display());
     farm.start_with(0, &[cache, "--cache-size=100MiB".into(), "--drain-seconds=10".into()]);
     (1..3).for_each(|node| farm.start(node));

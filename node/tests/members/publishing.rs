@@ -17,7 +17,7 @@ fn overlapping(nodes: usize) -> Farm {
     let mut farm = Farm::new(if nodes > 1 { nodes } else { 0 });
     farm.options = "no_root_squash,policy=read-mostly";
     fs::create_dir(path(&farm, "sub")).unwrap();
-    fs::write(path(&farm, "sub/file"), "old").unwrap();
+    forebay_fixtures::write_old(path(&farm, "sub/file"), "old").unwrap();
     let export = |name, path| format!("--export={name}={},{}", farm.source_url(path), farm.options);
     let exports = [export("/sub", "/tree/sub"), export("/tree", "/tree")];
     if nodes > 1 {
@@ -79,7 +79,7 @@ async fn file_has_one_content_and_one_set_of_locks_in_all_exports() {
 async fn refresh_shows_the_new_state_on_all_nodes() {
     for nodes in [1, 3] {
         let farm = overlapping(nodes);
-        fs::write(path(&farm, "sub/removed"), "old").unwrap();
+        forebay_fixtures::write_old(path(&farm, "sub/removed"), "old").unwrap();
         let mut sessions = Vec::new();
         for node in 0..nodes {
             sessions.push(farm.client(node, &format!("client {node}")).await);
@@ -93,7 +93,7 @@ async fn refresh_shows_the_new_state_on_all_nodes() {
             }
         };
         assert_state([Ok("old"), Ok("old"), Err(Status::NoEnt)]).await;
-        fs::write(path(&farm, "sub/file"), "longer").unwrap();
+        forebay_fixtures::write_old(path(&farm, "sub/file"), "longer").unwrap();
         fs::rename(path(&farm, "sub/removed"), path(&farm, "sub/added")).unwrap();
 
         let list = farm.home.path().join("list");

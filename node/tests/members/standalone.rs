@@ -146,7 +146,7 @@ fn has_failed_scan(farm: &Farm, node: usize) -> bool {
 fn probe_reports_in_text_and_changes_nothing_without_a_scratch_directory() {
     let mut farm = Farm::new(0);
     let tree = farm.home.path().join("tree");
-    std::fs::write(tree.join("confidential"), vec![b'x'; 8 << 20]).unwrap();
+    forebay_fixtures::write_old(tree.join("confidential"), vec![b'x'; 8 << 20]).unwrap();
     farm.start_standalone(0, &[format!("--export=/vol=file://{},no_root_squash", tree.display())]);
     farm.wait("the export is served", || farm.status(0).is_some_and(|status| status.exports.len() == 1));
     let modified = || std::fs::metadata(&tree).unwrap().modified().unwrap();

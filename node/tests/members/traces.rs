@@ -78,7 +78,7 @@ async fn trace_spans_client_call_stripe_owner_and_source() {
     farm.wait_for_ring();
     let names: Vec<String> = (0..24).map(|number| format!("large-{number}")).collect();
     for name in &names {
-        std::fs::write(farm.home.path().join("tree").join(name), vec![7; 1 << 20]).unwrap();
+        forebay_fixtures::write_old(farm.home.path().join("tree").join(name), vec![7; 1 << 20]).unwrap();
     }
     tokio::time::sleep(Duration::from_secs(3)).await;
     let session = farm.client(0, "reader").await;

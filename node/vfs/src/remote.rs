@@ -73,6 +73,14 @@ pub enum LookupTarget {
     Name(ObjectId, Bytes),
 }
 
+impl LookupTarget {
+    /// The object that is asked about, or the directory of the name.
+    pub fn id(&self) -> &ObjectId {
+        let (Self::Object(id) | Self::Name(id, _)) = self;
+        id
+    }
+}
+
 /// What a lookup also fetches in the same round trip.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct LookupOptions {

@@ -19,7 +19,7 @@ use tokio::{
 };
 
 /// A call holds up the next one for at most this long, because the source may have lost or postponed it.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The calls of one key that may run at once. Each takes a slot at the source, also if the object hangs there.
 const RUNNING_MAX: usize = 4;
 
@@ -89,18 +89,24 @@ impl<K: Clone + Eq + Hash> SharedCalls<K> {
         V: Clone + Send + Sync + 'static,
         F: Future<Output = V>,
     {
-        self.share_spaced(key, WAIT_TIMEOUT, operation)
+        self.share_spaced(key, (WAIT_TIMEOUT, None), operation)
     }
 
-    /// As [`SharedCalls::share`], but a call holds up the next one only for `spacing`.
-    pub async fn share_spaced<V, F>(&self, key: K, spacing: Duration, operation: impl FnOnce() -> F) -> V
+    /// As [`SharedCalls::share`], but a call holds up the next one only for `spacing`. With `since`, the caller
+    /// also takes the result of a running call that began no earlier than that.
+    pub async fn share_spaced<V, F>(
+        &self,
+        key: K,
+        (spacing, since): (Duration, Option<std::time::Instant>),
+        operation: impl FnOnce() -> F,
+    ) -> V
     where
         V: Clone + Send + Sync + 'static,
         F: Future<Output = V>,
     {
         let mut arrived = None;
         let leader = loop {
-            match self.take_turn(&key, spacing, &mut arrived) {
+            match self.take_turn(&key, (spacing, since), &mut arrived) {
                 Turn::Lead(leader) => break leader,
                 Turn::Wait(mut ended, Some(until)) => drop(timeout_at(until, ended.changed()).await),
                 Turn::Wait(mut ended, None) => drop(ended.changed().await),
@@ -123,11 +129,17 @@ impl<K: Clone + Eq + Hash> SharedCalls<K> {
         value
     }
 
-    fn take_turn<'a>(&'a self, key: &'a K, spacing: Duration, arrived: &mut Option<u64>) -> Turn<'a, K> {
+    fn take_turn<'a>(
+        &'a self,
+        key: &'a K,
+        (spacing, since): (Duration, Option<std::time::Instant>),
+        arrived: &mut Option<u64>,
+    ) -> Turn<'a, K> {
         let (mut table, now) = (self.table(), Instant::now());
         let arrived = *arrived.get_or_insert(table.begun);
         if let Some(OfKey { calls, ended }) = table.running.get(key) {
-            if let Some(call) = calls.iter().find(|call| call.number > arrived) {
+            let is_recent = |call: &Running| since.is_some_and(|since| call.began.into_std() >= since);
+            if let Some(call) = calls.iter().find(|call| call.number > arrived || is_recent(call)) {
                 return Turn::Join(call.outcome.subscribe());
             }
             if calls.len() >= RUNNING_MAX {
@@ -217,7 +229,7 @@ mod tests {
                     is_answering.subscribe().wait_for(|it| *it).await.unwrap();
                     sleep(ROUND_TRIP).await;
                 };
-                calls.share_spaced((), ROUND_TRIP / 4, request).await;
+                calls.share_spaced((), (ROUND_TRIP / 4, None), request).await;
             });
             sleep(WAIT_TIMEOUT).await;
         }

@@ -28,4 +28,5 @@ venv/bin/pip install -q --disable-pip-version-check --target "$tools" \
 rm -r venv
 PYTHONPATH=$tools "$python" -c "$2"
 chmod -R a+rX "$tree" "$tools"
-sleep 2
+# Until then the files are young.
+sleep 40

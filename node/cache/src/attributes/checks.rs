@@ -13,7 +13,7 @@ use std::{
 
 use forebay_vfs::{Credentials, FileAttributes, SourceError, remote::LookupOptions};
 
-use super::AttributeCache;
+use super::{Asked, AttributeCache};
 use crate::{
     context::Miss,
     file::{CachedFile, FileState, Freshness, Validated},
@@ -153,18 +153,13 @@ impl AttributeCache {
     ) -> Result<FileAttributes, SourceError> {
         self.context.counters.revalidations.increment(1);
         let options = LookupOptions { recalls, ..LookupOptions::default() };
-        let request = || async { (user.clone(), self.request_attributes(user, file, options).await) };
+        let request = || async { Ok(self.fetch(user, file, options, Asked::Source).await?.0.attributes) };
+        let key = (Miss::Check(options), file.key(), user);
         // Only a user who may read a file recalls it.
-        let may_read = || self.cached_access(user, file, &file.state(), Instant::now()).is_some_and(|mask| mask.read);
-        if !recalls || may_read() {
-            let key = (Miss::Check { recalls, is_own: false }, file.key(), &Credentials::root());
-            match self.context.share_check(key, request).await {
-                // An error may apply only to the user who got it, even STALE.
-                (by, Err(error)) if by != *user && error != SourceError::Unavailable => {}
-                (_, shared) => return shared,
-            }
+        match recalls && !self.may_read(user, file, &file.state()) {
+            true => self.context.share(key, request).await,
+            false => self.context.share_among_users(key, None, request).await,
         }
-        self.context.share_check((Miss::Check { recalls, is_own: true }, file.key(), user), request).await.1
     }
 
     /// The result of a check, or `None` instead of an outage that `serve_stale` may cover.

@@ -3,6 +3,7 @@
 pub(crate) mod checks;
 mod horizons;
 mod names;
+mod own_writes;
 mod permissions;
 mod reports;
 mod revalidation;
@@ -45,7 +46,16 @@ use crate::{
     key::ObjectKeys,
     policy::{OPEN_VALIDITY, is_stable, version_of},
     source_clock::Witness,
+    version::Version,
 };
+
+/// Who gets a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Asked {
+    /// The file owner, or else the source.
+    Owner,
+    Source,
+}
 
 pub(crate) struct AttributeCache {
     context: Arc<Context>,
@@ -56,6 +66,7 @@ pub(crate) struct AttributeCache {
     refusals: Refusals,
     users: RecentUsers,
     pub(crate) checks: checks::Checks,
+    pub(crate) own_writes: own_writes::OwnWrites,
     pub(crate) access_overflow: Arc<AccessOverflow>,
     nonce: AtomicU64,
     /// The mutation sequence number. It increases when a mutation begins or ends, and on invalidations.
@@ -86,6 +97,7 @@ impl AttributeCache {
             refusals: Refusals::default(),
             users: RecentUsers::default(),
             checks: checks::Checks::default(),
+            own_writes: own_writes::OwnWrites::default(),
             access_overflow: AccessOverflow::new(options.access_bytes_max()),
             nonce: AtomicU64::new(nonce),
             mutation_seq: AtomicU64::new(0),
@@ -105,15 +117,6 @@ impl AttributeCache {
             self.table.set_capacity(new.objects_max());
             self.access_overflow.set_capacity(new.access_bytes_max());
             self.dentry_budget.grow(new.dentries_max() - old.dentries_max());
-        }
-    }
-
-    /// Drops all entries but the roots, which are invalidated.
-    pub(crate) fn clear(&self) {
-        self.table.clear();
-        for root in self.roots.all() {
-            root.state().asked = None;
-            self.table.insert(root);
         }
     }
 
@@ -292,16 +295,30 @@ impl AttributeCache {
         if let (Some(since), Observation::Current, 0) = (changed_since, observation, state.grant) {
             self.context.clock.observe(attributes.changed, since, Witness::Revalidation);
             if state.version.is_stable() && !is_stable(attributes, self.context.clock.at(reply_stamp.at)) {
-                state.version.become_tentative(self.next_nonce());
+                state.version = Version::tentative(self.next_nonce());
             }
         }
         if observation == Observation::Conflict {
             state.invalidate(Some(self.next_mutation_seq()));
         }
-        if observation == Observation::Current && was_expired {
-            file.marks.reset();
+        if observation == Observation::Current {
+            self.judge_mtime(file, state, reply_stamp);
+            if was_expired {
+                file.marks.reset();
+            }
         }
         observation == Observation::Current
+    }
+
+    /// The first reply after a mutation in flight shows whose mtime it is.
+    fn judge_mtime(&self, file: &CachedFile, state: &mut file::FileState, stamp: RequestStamp) {
+        let (key, modified) = (file.cluster_key(), state.attributes.modified);
+        let is_exempt = || {
+            !self.context.policy().opens_at_source()
+                || self.own_writes.contains(file.key(), modified)
+                || self.context.ownership.is_changing(key)
+        };
+        state.judge_mtime(stamp, is_exempt, || self.next_nonce());
     }
 
     /// Keeps the stored records of earlier versions from being served.
@@ -354,13 +371,13 @@ impl AttributeCache {
             is_new = true;
             self.new_file(FileIdentity { id: *id, key, is_root: false }, attributes.clone(), reply_stamp)
         });
-        if is_new {
-            self.see_version(attributes);
-        }
         if !is_new {
             // Another reply created the entry in the meantime.
             self.observe(&file, &mut file.state(), (attributes, stamp), origin);
-        } else if self.is_superseded(&file, attributes, stamp) {
+            return file;
+        }
+        self.see_version(attributes);
+        if self.is_superseded(&file, attributes, stamp) {
             // Checked after the insertion: a report that arrives later finds the entry.
             file.state().invalidate(Some(self.next_mutation_seq()));
         } else if let AttributeSource::Owner(grant) = origin {
@@ -373,6 +390,7 @@ impl AttributeCache {
         self.admitted.fetch_add(1, Ordering::AcqRel);
         let dentries = (attributes.kind == FileKind::Directory).then(|| DentryCache::new(self.dentry_budget.clone()));
         let file = CachedFile::new(identity, attributes, stamp, dentries, self.next_nonce(), &self.context.policy());
+        self.judge_mtime(&file, &mut file.state(), stamp);
         let floor = self.floor.load(Ordering::Acquire);
         if stamp.epoch < floor {
             // A mutation that found no entry to invalidate may have happened since the request, so the new entry starts
@@ -437,28 +455,32 @@ impl AttributeCache {
         target: LookupTarget,
         options: LookupOptions,
     ) -> Result<ObjectInfo, SourceError> {
-        self.lookup(user, &target, options).await?.object
+        self.lookup(user, &target, options, Asked::Owner).await?.object
     }
 
-    /// Looks up one target at its file owner, or else at the source. An owner never answers an `open` from a stale entry,
-    /// because this node may still reach the source. If it does not, it asks for that entry.
+    /// Looks up one target. An owner never answers an `open` from a stale entry, because this node may still reach the
+    /// source. If it does not, it asks for that entry.
     pub(crate) async fn lookup(
         &self,
         user: &Credentials,
         target: &LookupTarget,
         options: LookupOptions,
+        asked: Asked,
     ) -> Result<LookupResult, SourceError> {
         let (remote, ctx) = (&self.context.remote, for_client(user));
+        if asked == Asked::Source {
+            let replies = self.context.ownership.lookup_at_source(&ctx, std::slice::from_ref(target), options).await;
+            return replies?.pop().unwrap_or(Err(SourceError::Unavailable));
+        }
         let reply = remote.lookup_attributes(&ctx, target, options).await;
         let is_unanswered = matches!(
             reply,
             Err(SourceError::Unavailable) | Ok(LookupResult { object: Err(SourceError::Unavailable), .. })
         );
-        let (LookupTarget::Object(id) | LookupTarget::Name(id, _)) = target;
         let may_be_stale = || {
             remote.health() == Health::Down
                 && !self.context.policy().serve_stale.is_zero()
-                && !self.context.ownership.is_owner(FileKey::of_digest(self.key_of(id)))
+                && !self.context.ownership.is_owner(FileKey::of_digest(self.key_of(target.id())))
         };
         if is_unanswered && options.open && may_be_stale() {
             return remote.lookup_attributes(&ctx, target, LookupOptions { open: false, ..options }).await;
@@ -466,15 +488,24 @@ impl AttributeCache {
         reply
     }
 
-    /// Looks up one target at the source itself, bypassing the file owner.
-    pub(crate) async fn lookup_at_source(
+    /// Requests an object's attributes, and caches them with the user's access mask if that comes too.
+    pub(crate) async fn fetch(
         &self,
         user: &Credentials,
-        target: LookupTarget,
+        file: &CachedFile,
         options: LookupOptions,
-    ) -> Result<LookupResult, SourceError> {
-        let mut replies = self.context.ownership.lookup_at_source(&for_client(user), &[target], options).await?;
-        replies.pop().unwrap_or(Err(SourceError::Unavailable))
+        asked: Asked,
+    ) -> Result<(ObjectInfo, RequestStamp), SourceError> {
+        let stamp = self.stamp_request();
+        let reply = self.lookup(user, &LookupTarget::Object(file.id()), options, asked).await;
+        // An object of another kind has reused the filehandle.
+        let same =
+            |info: ObjectInfo| Some(info).filter(|it| it.attributes.kind == file.kind()).ok_or(SourceError::Stale);
+        let info = reply.and_then(|reply| same(reply.object?)).map_err(|error| self.mark_if_stale(file, error))?;
+        self.observe_or_confirm(file, &mut file.state(), (&info.attributes, stamp), &info.attributes_from);
+        self.observe_access(user, file, &info, stamp);
+        let stamp = self.stamp_reply(stamp, &info.attributes_from, file.cluster_key());
+        Ok((info, stamp))
     }
 
     /// The parent directory; `None` at the export's root.
@@ -507,6 +538,11 @@ impl AttributeCache {
             }
             None => self.admit(&info.id, &info.attributes, stamp, &info.attributes_from),
         };
+        self.observe_access(user, &file, info, stamp);
+        file
+    }
+
+    fn observe_access(&self, user: &Credentials, file: &CachedFile, info: &ObjectInfo, stamp: RequestStamp) {
         if let Some(mask) = info.access {
             self.see_access(user, &info.attributes, mask);
             let mut state = file.state();
@@ -515,6 +551,5 @@ impl AttributeCache {
                 self.cache_access(user, &mut state, mask, stamp.at);
             }
         }
-        file
     }
 }

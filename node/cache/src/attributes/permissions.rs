@@ -8,12 +8,12 @@ use std::{collections::VecDeque, sync::Arc, time::Instant};
 
 use forebay_vfs::{
     AccessMask, Credentials, FileAttributes, FileKind, SourceError,
-    remote::{LookupOptions, LookupTarget, ObjectInfo},
+    remote::{LookupOptions, ObjectInfo},
     volume::AccessAndAttributes,
 };
 use parking_lot::Mutex;
 
-use super::{AttributeCache, horizons::Horizon};
+use super::{Asked, AttributeCache, horizons::Horizon};
 use crate::{
     context::Miss,
     file::{CachedFile, CoarseHorizon, CoarseTime, FileState, Freshness, digest},
@@ -66,6 +66,11 @@ impl AttributeCache {
         state.access(digest(user), self.refusals.lifted.get()).filter(|_| self.refusals.confirmed(user).covers(now))
     }
 
+    /// Whether the cached mask lets a user read.
+    pub(crate) fn may_read(&self, user: &Credentials, file: &CachedFile, state: &FileState) -> bool {
+        self.cached_access(user, file, state, Instant::now()).is_some_and(|mask| mask.read)
+    }
+
     /// Whether a user may be able to modify a file. Without an access mask, the group bits stand for an ACL.
     pub(crate) fn may_modify(&self, user: &Credentials, file: &CachedFile, state: &FileState, now: Instant) -> bool {
         match state.access(digest(user), self.access_cutoff(file, now)) {
@@ -116,15 +121,9 @@ impl AttributeCache {
         file: &Arc<CachedFile>,
         recalls: bool,
     ) -> Result<ObjectInfo, SourceError> {
-        let request = || async {
-            let (stamp, options) =
-                (self.stamp_request(), LookupOptions { access: true, recalls, ..LookupOptions::default() });
-            let reply = self.lookup_at_source(user, LookupTarget::Object(file.id()), options).await;
-            let info = reply.and_then(|reply| reply.object).map_err(|error| self.mark_if_stale(file, error))?;
-            self.admit_with_access(user, &info, Some(file), stamp);
-            Ok(info)
-        };
-        self.context.share_check((Miss::AtSource { recalls }, file.key(), user), request).await
+        let options = LookupOptions { access: true, recalls, ..LookupOptions::default() };
+        let request = || async { Ok(self.fetch(user, file, options, Asked::Source).await?.0) };
+        self.context.share((Miss::Check(options), file.key(), user), request).await
     }
 
     /// The oldest request time for which an access mask is still valid. Masks last for the maximum attribute timeout,
@@ -155,11 +154,11 @@ impl AttributeCache {
         began: Instant,
     ) -> Option<AccessAndAttributes> {
         let state = file.state();
-        if !self.is_hit(file, &state, operation, began) && (state.gone || state.asked < Some(began)) {
+        if !self.is_hit(file, &state, operation, began) && !state.is_valid_for_call(began) {
             return None;
         }
         let may = self.cached_access(user, file, &state, began)?;
-        Some(AccessAndAttributes { may, attributes: Some(self.client_attributes(&state, state.attributes.clone())) })
+        Some(AccessAndAttributes { may, attributes: Some(self.client_attributes(&state, &state.attributes)) })
     }
 
     /// A user's access mask as the source reports it, from the cache if possible.
@@ -224,10 +223,7 @@ impl AttributeCache {
             return Ok(mask);
         }
         let open = self.need(&file.state(), operation) == Freshness::Recent;
-        let (stamp, options) = (self.stamp_request(), LookupOptions { access: true, open, ..LookupOptions::default() });
-        let info = self.lookup_attributes(user, LookupTarget::Object(file.id()), options).await;
-        let info = info.map_err(|error| self.mark_if_stale(file, error))?;
-        self.admit_with_access(user, &info, Some(file), stamp);
-        info.access.ok_or(SourceError::UNSUPPORTED)
+        let options = LookupOptions { access: true, open, ..LookupOptions::default() };
+        self.fetch(user, file, options, Asked::Owner).await?.0.access.ok_or(SourceError::UNSUPPORTED)
     }
 }

@@ -2,13 +2,12 @@
 
 use std::{sync::Arc, time::Instant};
 
-use forebay_telemetry::trace;
 use forebay_vfs::{
     Credentials, FileAttributes, SourceError,
-    remote::{AttributeSource, LookupOptions, LookupResult, LookupTarget, ObjectInfo, SourceCalls as _},
+    remote::{LookupOptions, LookupTarget, ObjectInfo, SourceCalls as _},
 };
 
-use super::AttributeCache;
+use super::{Asked, AttributeCache};
 use crate::{
     context::Miss,
     file::{CachedFile, FileState, Freshness, Validated},
@@ -17,7 +16,6 @@ use crate::{
     journal::Subject,
     lookup_marks::READER_MARK,
     policy::{OPEN_VALIDITY, version_of},
-    single_flight::{self, Flight},
 };
 
 /// Less than this is added to the change attribute of a tentative version, if that is a timestamp. It is half of the
@@ -31,20 +29,7 @@ impl AttributeCache {
         user: &Credentials,
         file: &CachedFile,
     ) -> Result<FileAttributes, SourceError> {
-        self.request_attributes(user, file, LookupOptions::default()).await
-    }
-
-    pub(super) async fn request_attributes(
-        &self,
-        user: &Credentials,
-        file: &CachedFile,
-        options: LookupOptions,
-    ) -> Result<FileAttributes, SourceError> {
-        let stamp = self.stamp_request();
-        let reply = self.lookup_at_source(user, LookupTarget::Object(file.id()), options).await;
-        let object = object_of(file, reply).map_err(|error| self.mark_if_stale(file, error))?;
-        self.observe_or_confirm(file, &mut file.state(), (&object.attributes, stamp), &object.attributes_from);
-        Ok(object.attributes)
+        Ok(self.fetch(user, file, LookupOptions::default(), Asked::Source).await?.0.attributes)
     }
 
     /// Whether the source still has the cached version. The cache does not adopt another one, because clients are
@@ -76,35 +61,19 @@ impl AttributeCache {
     ) -> Option<FileAttributes> {
         let state = file.state();
         let fresh = self.is_hit(file, &state, operation, began) || state.is_valid_for_call(began);
-        fresh.then(|| self.client_attributes(&state, state.attributes.clone()))
+        fresh.then(|| self.client_attributes(&state, &state.attributes))
     }
 
     /// Adjusts attributes for clients, which validate their caches by the change attribute. If that is a timestamp, a
     /// further mutation could leave it unchanged. A tentative version therefore gets an offset, so that it differs from
     /// the value returned later.
     #[inline]
-    pub(crate) fn client_attributes(&self, state: &FileState, attributes: FileAttributes) -> FileAttributes {
-        FileAttributes { change: self.client_change(state, attributes.change), ..attributes }
-    }
-
-    /// The change attribute of [`AttributeCache::client_attributes`].
-    #[inline]
-    pub(crate) fn client_change(&self, state: &FileState, change: u64) -> u64 {
-        if !self.context.is_nfs3 || state.version.is_stable() || state.may_hide_change() {
-            return state.shown_change(change);
-        }
-        change.wrapping_add(1 + state.version_id() % (CHANGE_OFFSETS - 1))
-    }
-
-    pub(crate) async fn attributes(
-        self: &Arc<Self>,
-        user: &Credentials,
-        file: &Arc<CachedFile>,
-        operation: Operation,
-        began: Instant,
-    ) -> Result<FileAttributes, SourceError> {
-        let validated = self.revalidate_attributes(user, file, operation, began).await?;
-        Ok(self.client_attributes(&file.state(), validated.attributes))
+    pub(crate) fn client_attributes(&self, state: &FileState, attributes: &FileAttributes) -> FileAttributes {
+        let change = match !self.context.is_nfs3 || state.version.is_stable() || state.may_hide_change() {
+            true => state.shown_change(attributes.change),
+            false => attributes.change.wrapping_add(1 + state.version_id() % (CHANGE_OFFSETS - 1)),
+        };
+        FileAttributes { change, ..*attributes }
     }
 
     /// Returns attributes for an operation that `began` then: from the cache, from a request in flight, or from a new
@@ -151,7 +120,9 @@ impl AttributeCache {
         operation: Operation,
         began: Instant,
     ) -> Result<Validated, SourceError> {
-        if let Some(validated) = validated_by_call(file, began) {
+        if let Some(validated) =
+            Some(file.state()).filter(|it| it.is_valid_for_call(began)).map(|it| cached(&it, began))
+        {
             return Ok(validated);
         }
         if !self.needs_check(file, operation) {
@@ -180,9 +151,10 @@ impl AttributeCache {
             let (requested_at, recalls) = (Instant::now(), operation.recalls(&self.context.policy()));
             Ok(Validated::exact(self.access_at_source(user, file, recalls).await?.attributes, requested_at))
         };
+        let read = if lacks_only_data { READER_MARK } else { 0 };
         let requested = match need {
-            Freshness::Now | Freshness::Checked => at_source().await,
-            _ => match self.request_at_owner(user, file, (operation, need), lacks_only_data, began).await {
+            Freshness::Now => at_source().await,
+            _ => match self.request_at_owner(user, file, (operation, need), (read, began)).await {
                 // The file owner's entry is stale.
                 Ok(validated) if is_too_old(&validated) => at_source().await,
                 requested => requested,
@@ -199,56 +171,34 @@ impl AttributeCache {
     }
 
     async fn request_at_owner(
-        self: &Arc<Self>,
+        &self,
         user: &Credentials,
-        file: &Arc<CachedFile>,
+        file: &CachedFile,
         (operation, need): (Operation, Freshness),
-        lacks_only_data: bool,
-        began: Instant,
+        (read, began): (u32, Instant),
     ) -> Result<Validated, SourceError> {
-        let read = if lacks_only_data { READER_MARK } else { 0 };
-        if need == Freshness::Open {
-            // All callers that arrive during one request share the next.
-            let earlier = file.state().flight().filter(|(sent, _)| *sent < began).map(|(_, flight)| flight.clone());
-            if let Some(earlier) = earlier
-                && earlier.await.is_err_and(|error| error == SourceError::Unavailable)
-            {
-                return Err(SourceError::Unavailable);
-            }
-        }
-        let mut may_join = true;
+        // A file owner takes an open with ACCESS for an OPEN, and one without for a stateless open.
+        let options =
+            LookupOptions { open: need != Freshness::Timeout, access: need == Freshness::Open, read, recalls: false };
+        let request = || async {
+            let sent = Instant::now();
+            let (ObjectInfo { attributes, .. }, stamp) = self.fetch(user, file, options, Asked::Owner).await?;
+            Ok((
+                sent,
+                Validated { is_stable: stamp.proves_stable(&attributes), ..Validated::exact(attributes, stamp.at) },
+            ))
+        };
+        let mut since = began.checked_sub(file.state().max_age(&self.context.policy(), need));
         loop {
-            let (flight, joined) = {
-                let mut state = file.state();
-                match self.verdict(file, &state, operation, began) {
-                    Verdict::Gone => return Err(SourceError::Stale),
-                    Verdict::Serve => return Ok(cached(&state, began)),
-                    _ => {}
-                }
-                // A request in flight can be joined if it was sent recently enough.
-                let is_recent_enough =
-                    |sent| may_join && state.would_be_fresh(sent, &self.context.policy(), need, began);
-                match state.flight().filter(|(sent, _)| is_recent_enough(*sent)).cloned() {
-                    Some((_, flight)) => (flight, true),
-                    None => {
-                        let sent = Instant::now();
-                        let flight = self.spawn_revalidation(user, file, need, read, sent);
-                        state.set_flight(Some((sent, flight.clone())));
-                        (flight, false)
-                    }
-                }
-            };
-            match flight.await {
-                // It was sent after this call began. The age of an owner's grant does not show that.
-                Ok(validated) if need == Freshness::Open && validated.need == need => return Ok(validated),
-                // The reply may have been invalidated in transit, so the entry is checked again.
-                Ok(_) if joined => may_join = false,
-                // The error may apply only to the other user.
-                Err(error) if joined && error != SourceError::Unavailable => {
-                    let retry = || self.spawn_revalidation(user, file, need, 0, Instant::now());
-                    return self.context.share((Miss::Attributes(need), file.key(), user), retry).await;
-                }
-                result => return result,
+            let key = (Miss::Attributes(options), file.key(), user);
+            let (sent, validated) = self.context.share_among_users(key, since.replace(began), request).await?;
+            if sent >= began {
+                return Ok(validated);
+            }
+            // The reply to an earlier request may have been invalidated in transit.
+            let state = file.state();
+            if self.verdict(file, &state, operation, began) == Verdict::Serve {
+                return Ok(cached(&state, began));
             }
         }
     }
@@ -266,54 +216,6 @@ impl AttributeCache {
         }
         self.context.counters.stale.increment(1);
         Ok(Validated { is_stable: false, is_stale: true, ..cached(&state, Instant::now()) })
-    }
-
-    /// Starts a revalidation as a task, which continues if its callers are cancelled.
-    fn spawn_revalidation(
-        self: &Arc<Self>,
-        user: &Credentials,
-        file: &Arc<CachedFile>,
-        need: Freshness,
-        read: u32,
-        began: Instant,
-    ) -> Flight<Validated> {
-        let (this, file, user) = (self.clone(), file.clone(), user.clone());
-        single_flight::spawn(trace::propagate(async move {
-            let stamp = this.stamp_request();
-            // A file owner takes an open with ACCESS for an OPEN, and one without for a stateless open.
-            let options = LookupOptions {
-                open: need != Freshness::Timeout,
-                access: need == Freshness::Open,
-                read,
-                recalls: false,
-            };
-            let reply = this.lookup(&user, &LookupTarget::Object(file.id()), options).await;
-            let reply = object_of(&file, reply).map(|reply| (reply.attributes, reply.attributes_from));
-            let (result, origin) = match reply {
-                Ok((attributes, origin)) => (Ok(attributes), origin),
-                Err(error) => (Err(error), AttributeSource::Source),
-            };
-            let mut state = file.state();
-            // Clear only this task's own flight: another may have started after a mutation.
-            if state.flight().is_some_and(|(started, _)| *started == began) {
-                state.set_flight(None);
-            }
-            match &result {
-                Ok(attributes) => {
-                    this.observe(&file, &mut state, (attributes, stamp), &origin);
-                }
-                Err(SourceError::Stale | SourceError::BadHandle) => this.mark_gone(&mut state),
-                Err(_) => {}
-            }
-            let reply_stamp = this.stamp_reply(stamp, &origin, file.cluster_key());
-            result.map(|attributes| Validated {
-                is_stable: reply_stamp.proves_stable(&attributes),
-                attributes,
-                is_stale: false,
-                need,
-                requested_at: reply_stamp.at,
-            })
-        }))
     }
 
     /// Marks the object as gone if `error` is `Stale` or `BadHandle`. Returns `error` unchanged.
@@ -334,19 +236,8 @@ impl AttributeCache {
     }
 }
 
-/// The attributes, if they have left the source since a call `began`.
-fn validated_by_call(file: &CachedFile, began: Instant) -> Option<Validated> {
-    let state = file.state();
-    state.is_valid_for_call(began).then(|| cached(&state, began))
-}
-
 /// The attributes of an entry that answers a call which `began` then.
 fn cached(state: &FileState, began: Instant) -> Validated {
     let (attributes, is_stable) = (state.attributes.clone(), state.version.is_stable());
-    Validated { attributes, is_stable, is_stale: false, need: Freshness::Timeout, requested_at: began }
-}
-
-/// The object in a reply about `file`. One of another kind has reused the filehandle.
-fn object_of(file: &CachedFile, reply: Result<LookupResult, SourceError>) -> Result<ObjectInfo, SourceError> {
-    Some(reply?.object?).filter(|object| object.attributes.kind == file.kind()).ok_or(SourceError::Stale)
+    Validated { attributes, is_stable, is_stale: false, requested_at: began }
 }

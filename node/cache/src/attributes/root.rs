@@ -30,10 +30,6 @@ pub(super) struct Roots {
 }
 
 impl Roots {
-    pub(super) fn all(&self) -> Vec<Arc<CachedFile>> {
-        self.known.read().iter().map(|(root, _)| root.clone()).collect()
-    }
-
     fn current(&self) -> Option<(Arc<CachedFile>, Instant)> {
         self.known.read().back().cloned().filter(|(root, _)| !root.state().gone)
     }

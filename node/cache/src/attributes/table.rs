@@ -55,11 +55,6 @@ impl Table {
         file
     }
 
-    /// Inserts an entry, replacing any with the same key.
-    pub fn insert(&self, file: Arc<CachedFile>) {
-        self.0.insert(file.key().into(), file);
-    }
-
     pub fn remove(&self, key: u128) {
         self.0.remove(&Key::from(key));
     }
@@ -75,9 +70,5 @@ impl Table {
 
     pub fn len(&self) -> usize {
         self.0.len()
-    }
-
-    pub fn clear(&self) {
-        self.0.clear();
     }
 }

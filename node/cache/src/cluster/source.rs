@@ -170,8 +170,7 @@ impl ClusterSource {
     ) -> Result<Vec<(usize, Result<LookupResult>)>, Fallback> {
         let mut calls = Vec::with_capacity(targets.len());
         for (index, target) in targets {
-            let (LookupTarget::Object(id) | LookupTarget::Name(id, _)) = target;
-            let pending = self.coherence.begin_request(self.key(id)).ok_or(Fallback::Source)?;
+            let pending = self.coherence.begin_request(self.key(target.id())).ok_or(Fallback::Source)?;
             calls.push((*index, (*target).clone(), Arc::new(pending)));
         }
         let targets = calls.iter().map(|(_, target, pending)| (target.clone(), pending.number)).collect();
@@ -222,8 +221,7 @@ impl ClusterSource {
         target: &LookupTarget,
         opts: LookupOptions,
     ) -> Option<Result<LookupResult>> {
-        let (LookupTarget::Object(id) | LookupTarget::Name(id, _)) = target;
-        let key = self.key(id);
+        let key = self.key(target.id());
         for _ in 0..OWNER_ATTEMPTS {
             let Route::At(node) = self.coherence.route(key) else { return None };
             match self.query_owner(ctx, node, &[(0, target)], opts).await {
@@ -243,11 +241,7 @@ impl ClusterSource {
         targets: &[LookupTarget],
         opts: LookupOptions,
     ) -> Result<Vec<Result<LookupResult>>> {
-        let changing = |target: &LookupTarget| {
-            let (LookupTarget::Object(id) | LookupTarget::Name(id, _)) = target;
-            self.coherence.is_changing(self.key(id))
-        };
-        let changing: Vec<bool> = targets.iter().map(changing).collect();
+        let changing: Vec<bool> = targets.iter().map(|it| self.coherence.is_changing(self.key(it.id()))).collect();
         if let [target] = targets {
             self.wait_to_expose(target).await;
         }
@@ -337,8 +331,7 @@ impl ClusterSource {
         let mut by_owner: std::collections::BTreeMap<Option<NodeId>, Vec<(usize, &LookupTarget)>> =
             std::collections::BTreeMap::new();
         for (index, target) in targets.iter().enumerate() {
-            let (LookupTarget::Object(id) | LookupTarget::Name(id, _)) = target;
-            let owner = match self.coherence.route(self.key(id)) {
+            let owner = match self.coherence.route(self.key(target.id())) {
                 Route::At(node) => Some(node),
                 Route::Mine | Route::Nobody => None,
             };

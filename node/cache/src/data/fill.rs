@@ -58,7 +58,7 @@ impl DataCache {
     ) -> Outcome {
         let chunk = {
             let state = file.state();
-            let is_stable = state.version.is_stable() && state.version_id() == target.key.version;
+            let is_stable = state.data_version().is_stable() && state.data_id() == target.key.version;
             ChunkSpec {
                 id: file.id(),
                 key: target.key_of(run),
@@ -75,28 +75,33 @@ impl DataCache {
                 .for_each(|bytes| self.count_source(file.key(), bytes.len() as u64));
             return (read.map(|bytes| Fetched { bytes, matches: false, origin: Origin::Source }), Vec::new());
         }
-        let (fetched, to_cache) =
-            match self.context.ownership.fetch_from_owner(ctx, &chunk, &self.context.counters).await {
-                // No client of this node is waiting for it.
-                OwnerFetch::Data { bytes, .. } if target.intent == Intent::Written => {
-                    (Ok(Fetched { bytes, matches: true, origin: Origin::Peer }), Vec::new())
+        // No other node knows the version ID of a young file.
+        let is_young = file.state().young_until().is_some();
+        let from_owner = match is_young {
+            true => OwnerFetch::Mine,
+            false => self.context.ownership.fetch_from_owner(ctx, &chunk, &self.context.counters).await,
+        };
+        let (fetched, to_cache) = match from_owner {
+            // No client of this node is waiting for it.
+            OwnerFetch::Data { bytes, .. } if target.intent == Intent::Written => {
+                (Ok(Fetched { bytes, matches: true, origin: Origin::Peer }), Vec::new())
+            }
+            OwnerFetch::Data { bytes, is_repeated, is_counted } => {
+                if is_counted && target.intent == Intent::Read {
+                    self.add_credit(file.key(), bytes.len() as u64);
                 }
-                OwnerFetch::Data { bytes, is_repeated, is_counted } => {
-                    if is_counted && target.intent == Intent::Read {
-                        self.add_credit(file.key(), bytes.len() as u64);
-                    }
-                    let is_hot =
-                        || is_repeated && !self.cache.is_partly_pinned(chunk.key.file) && self.cache.has_spare_room();
-                    let is_durable = chunk.is_stable && (target.intent == Intent::Pin || is_hot());
-                    self.obtained(&chunk, bytes, Origin::Peer, is_durable)
-                }
-                OwnerFetch::Mine => match self.fill(ctx, &chunk, Some(file)).await {
-                    // The joined fill may have been refused as read-ahead, or denied to another user.
-                    ((Err(error), _), true) if error != SourceError::Stale => self.bypass_owner(ctx, &chunk).await,
-                    (outcome, _) => outcome,
-                },
-                OwnerFetch::Unavailable => self.bypass_owner(ctx, &chunk).await,
-            };
+                let is_hot =
+                    || is_repeated && !self.cache.is_partly_pinned(chunk.key.file) && self.cache.has_spare_room();
+                let is_durable = chunk.is_stable && (target.intent == Intent::Pin || is_hot());
+                self.obtained(&chunk, bytes, Origin::Peer, is_durable)
+            }
+            OwnerFetch::Mine => match self.fill(ctx, &chunk, Some(file)).await {
+                // The joined fill may have been refused as read-ahead, or denied to another user.
+                ((Err(error), _), true) if error != SourceError::Stale => self.bypass_owner(ctx, &chunk).await,
+                (outcome, _) => outcome,
+            },
+            OwnerFetch::Unavailable => self.bypass_owner(ctx, &chunk).await,
+        };
         (fetched.map_err(|error| self.attributes.mark_if_stale(file, error)), to_cache)
     }
 

@@ -25,7 +25,8 @@ use forebay_store::{
 use forebay_telemetry::trace;
 use forebay_vfs::{
     Credentials, FileAttributes, SourceError,
-    remote::{Data, Purpose, RequestContext, SourceCalls as _},
+    remote::{Health, ObjectInfo, Purpose, RequestContext, SourceCalls as _},
+    volume::{Call, Use},
 };
 
 use self::{
@@ -40,7 +41,7 @@ use crate::{
     CHUNK, WaitCause,
     attributes::AttributeCache,
     context::Context,
-    file::{CachedFile, Freshness, ReplyOrigin, RequestStamp, Validated},
+    file::{CachedFile, FileState, Freshness, ReplyOrigin, RequestStamp, Validated},
     for_client,
     freshness::Operation,
     policy::{SMALL_FILE_MAX, version_of},
@@ -182,16 +183,17 @@ impl DataCache {
         file: &CachedFile,
         (offset, count): (u64, usize),
         operation: Operation,
-        now: Instant,
+        call @ Call { began: now, .. }: Call,
     ) -> Option<(Bytes, bool)> {
         let (version_id, size, has_unread) = {
-            let mut state = file.state();
-            let is_hit = state.changing == 0 && self.attributes.is_hit(file, &state, operation, now);
+            let mut state = Some(file.state()).filter(|_| call.purpose != Use::Exact)?;
+            let is_hit =
+                state.changing == 0 && state.has_data_for(call) && self.attributes.is_hit(file, &state, operation, now);
             // Renewals need the user.
             if !is_hit || self.attributes.starts_renewals(&mut state, operation, now) {
                 return None;
             }
-            (state.version_id(), state.attributes.size, state.has_unread())
+            (state.data_id(), state.attributes.size, state.has_unread())
         };
         if offset >= size || count == 0 {
             return Some((Bytes::new(), offset >= size));
@@ -257,8 +259,16 @@ impl DataCache {
         file: &Arc<CachedFile>,
         (offset, count): (u64, usize),
         operation: Operation,
-        began: Instant,
+        call: Call,
     ) -> Result<(Bytes, bool), SourceError> {
+        let is_outdated = |state: &FileState| !state.has_data_for(call) && self.context.remote.health() != Health::Down;
+        // Without an open, nothing that is fetched of a young file would serve the next READ.
+        if call.purpose == Use::Exact || call.opened.is_none() && is_outdated(&file.state()) {
+            match Box::pin(self.read_uncached(user, file, 0, offset..offset.saturating_add(count as u64))).await {
+                Err(SourceError::Unavailable) if call.purpose != Use::Exact && self.context.serves_stale() => {}
+                read => return read.map(|bytes| (bytes.clone(), bytes.len() < count)),
+            }
+        }
         let settles_at = file.state().settles_at(|| self.context.clock.now()).filter(|at| *at > Instant::now());
         if let Some(at) = settles_at {
             // Whatever is fetched before the version is stable would be fetched again.
@@ -267,7 +277,11 @@ impl DataCache {
             self.attributes
                 .unless_outage(Box::pin(self.attributes.request(user, file, exact, Instant::now())).await)?;
         }
-        let validated = self.attributes.revalidate(user, file, operation, began).await?;
+        let validated = self.attributes.revalidate(user, file, operation, call.began).await?;
+        if let Some(mut state) = Some(file.state()).filter(|state| !validated.is_stale && is_outdated(state)) {
+            state.renumber_data(Instant::now(), self.attributes.next_nonce());
+            self.cache.remove_from_ram(file.key());
+        }
         let version_id = self.usable_version_id(file, &validated);
         let (size, attributes) = (validated.attributes.size, validated.attributes);
         if offset >= size || count == 0 {
@@ -324,7 +338,7 @@ impl DataCache {
     fn usable_version_id(&self, file: &CachedFile, validated: &Validated) -> Option<u64> {
         let state = file.state();
         if validated.is_stable && state.version == Version::stable(&validated.attributes) || state.is_retained() {
-            return Some(state.version_id());
+            return Some(state.data_id());
         }
         if state.asked.is_none() || version_of(&state.attributes) != version_of(&validated.attributes) {
             // The reply with these attributes was not cached, so the cached data may be older than they are.
@@ -334,7 +348,7 @@ impl DataCache {
             true => self.attributes.answers_in_outage(file, &state, Operation::Read),
             false => self.attributes.is_coherent(file, &state),
         };
-        is_usable.then_some(state.version_id())
+        is_usable.then_some(state.data_id())
     }
 
     /// Reads a range within one chunk.
@@ -478,7 +492,7 @@ impl DataCache {
         if state.changing > 0 {
             return None;
         }
-        let key = chunk_key(file, state.version_id(), index)?;
+        let key = chunk_key(file, state.data_id(), index)?;
         let (length, version) = (chunk_length(state.attributes.size, index), version_of(&state.attributes));
         let (epoch, size) = (state.epoch, state.attributes.size);
         drop(state);
@@ -540,7 +554,7 @@ impl DataCache {
         self.fetching.until_cached(target.scope()).await;
         self.fills.until_cached((target.key, fill::ANY_EPOCH)).await;
         // A client's fetch may have left it only in RAM.
-        if intent == Intent::Pin && file.state().version.is_stable() {
+        if intent == Intent::Pin && file.state().data_version().is_stable() {
             self.cache.persist(target.key, self.placement(true)).await;
         }
         Ok(chunk)
@@ -570,16 +584,14 @@ impl DataCache {
         let same = version_of(attributes) == version_of(&state.attributes);
         let (index, run) = parts::locate(index);
         let whole = chunk_length(attributes.size, index.into());
-        if !current || !same || length != run.bytes(whole) || length == 0 {
+        // Read before the test, which becomes stricter when a file stops being young.
+        let version = state.data_version();
+        if !current || !same || length != run.bytes(whole) || length == 0 || !state.takes_data(stamp.at) {
             return None;
         }
-        let key = parts::key_of(
-            chunk_key(file, state.version_id(), index.into())?,
-            whole,
-            run & Blocks::covering(&(0..whole)),
-        );
+        let key = chunk_key(file, version.number(), index.into())?;
         // Data from the file owner is on that node's NVMe, so it stays in RAM here.
-        Some((key, state.version.is_stable() && !is_from_owner))
+        Some((parts::key_of(key, whole, run & Blocks::covering(&(0..whole))), version.is_stable() && !is_from_owner))
     }
 
     pub(crate) fn placement(&self, durable: bool) -> Placement {
@@ -589,13 +601,8 @@ impl DataCache {
     }
 
     /// Caches the piggybacked data of a small file.
-    pub(crate) async fn insert_small(
-        &self,
-        file: &CachedFile,
-        attributes: &FileAttributes,
-        data: &Data,
-        (stamp, fill): (RequestStamp, Fill),
-    ) {
+    pub(crate) async fn insert_small(&self, file: &CachedFile, info: &ObjectInfo, (stamp, fill): (RequestStamp, Fill)) {
+        let ObjectInfo { attributes, data: Some(data), .. } = info else { return };
         self.atimes.record_read(file.key());
         let length = data.bytes.len() as u64;
         let is_from_owner = matches!(stamp.origin, ReplyOrigin::Owner { .. });

@@ -11,12 +11,13 @@ use std::{
 use forebay_store::Fill;
 use forebay_vfs::{
     Credentials, FileKind, SourceError,
-    remote::{Health, LookupOptions, LookupTarget, ObjectInfo},
+    remote::{Health, LookupOptions, ObjectInfo},
 };
 
 use super::{DataCache, Intent};
 use crate::{
     CHUNK,
+    attributes::Asked,
     context::Miss,
     file::{CachedFile, FileState, Freshness, RequestStamp, Retained, Validated},
     freshness::{Operation, Verdict},
@@ -29,14 +30,6 @@ const WHOLE_FILE_MAX: u64 = 64 << 20;
 /// How long an open waits for the data that another user's open fetches.
 const PIGGYBACK_WAIT: Duration = Duration::from_secs(1);
 
-/// What an open lacks.
-enum Lack {
-    Nothing,
-    Attributes(Operation, Freshness),
-    /// The user's access mask, this many bytes of data, or both.
-    Piggyback(u32),
-}
-
 impl DataCache {
     /// Caches the attributes, the access mask and the small-file data in a reply.
     pub(crate) async fn admit_object(
@@ -47,9 +40,9 @@ impl DataCache {
         (stamp, fill): (RequestStamp, Fill),
     ) -> Arc<CachedFile> {
         let file = self.attributes.admit_with_access(user, info, cached, stamp);
-        if let Some(data) = &info.data {
+        if info.data.is_some() {
             let stamp = self.attributes.stamp_reply(stamp, &info.attributes_from, file.cluster_key());
-            self.insert_small(&file, &info.attributes, data, (stamp, fill)).await;
+            self.insert_small(&file, info, (stamp, fill)).await;
         }
         file
     }
@@ -57,19 +50,15 @@ impl DataCache {
     /// Revalidates an object for an OPEN for reading that `began` then, and piggybacks the access mask and the data of a
     /// small file. The caller must [confirm](super::confirmation) the OPEN.
     pub(crate) async fn revalidate_for_open(
-        self: &Arc<Self>,
+        &self,
         user: &Credentials,
         file: &Arc<CachedFile>,
         began: Instant,
     ) -> Result<(), SourceError> {
-        let lack = self.lack(user, file, began)?;
-        if !matches!(lack, Lack::Piggyback(_)) {
-            return self.fetch_for_open(user, file, began, lack).await;
+        if self.piggyback(user, file, began).is_none() {
+            return self.fetch_for_open(user, file, began).await;
         }
-        let serve = || async {
-            let began = Instant::now();
-            self.fetch_for_open(user, file, began, self.lack(user, file, began)?).await
-        };
+        let serve = || self.fetch_for_open(user, file, Instant::now());
         self.context.share((Miss::Open, file.key(), user), serve).await
     }
 
@@ -117,9 +106,9 @@ impl DataCache {
     async fn load_small(self: &Arc<Self>, user: &Credentials, file: &Arc<CachedFile>) {
         let is_missing = {
             let state = file.state();
-            let may_read =
-                || self.attributes.cached_access(user, file, &state, Instant::now()).is_some_and(|it| it.read);
-            state.version.is_stable() && self.piggyback_len(file, &state) > 0 && may_read()
+            state.data_version().is_stable()
+                && self.piggyback_len(file, &state) > 0
+                && self.attributes.may_read(user, file, &state)
         };
         if is_missing && self.context.ownership.owners() > 1 && self.context.remote.health() != Health::Down {
             let _ = Box::pin(self.warm_chunk(user, file, 0, Intent::Read)).await;
@@ -131,7 +120,7 @@ impl DataCache {
     pub(crate) fn retain(&self, file: Arc<CachedFile>) -> Retained {
         let mut state = file.state();
         let last = Version::stable(&state.attributes);
-        if !self.has_chunk(&file, state.version_id(), 0) && self.has_chunk(&file, last.number(), 0) {
+        if !self.has_chunk(&file, state.data_id(), 0) && self.has_chunk(&file, last.number(), 0) {
             state.version = last;
         }
         drop(state);
@@ -165,57 +154,37 @@ impl DataCache {
         self.attributes.request(user, file, (open, need), began).await.map(Some)
     }
 
-    fn lack(&self, user: &Credentials, file: &CachedFile, began: Instant) -> Result<Lack, SourceError> {
+    /// The bytes of data that an open lacks; `None` if it lacks neither those nor the user's access mask.
+    fn piggyback(&self, user: &Credentials, file: &CachedFile, began: Instant) -> Option<u32> {
         let state = file.state();
-        let (open, read) = (self.open(file, &state), self.piggyback_len(file, &state));
-        Ok(match self.attributes.verdict(file, &state, open, began) {
-            Verdict::Gone => return Err(SourceError::Stale),
-            _ if read > 0 || self.attributes.cached_access(user, file, &state, began).is_none() => {
-                Lack::Piggyback(read)
-            }
-            Verdict::Revalidate(need) => Lack::Attributes(open, need),
-            Verdict::Serve | Verdict::ServeAndConfirm | Verdict::ServeStale => Lack::Nothing,
-        })
+        let read = self.piggyback_len(file, &state);
+        (!state.gone && (read > 0 || self.attributes.cached_access(user, file, &state, began).is_none()))
+            .then_some(read)
     }
 
     async fn fetch_for_open(
-        self: &Arc<Self>,
+        &self,
         user: &Credentials,
         file: &Arc<CachedFile>,
         began: Instant,
-        lack: Lack,
     ) -> Result<(), SourceError> {
-        match lack {
-            Lack::Nothing => Ok(()),
-            Lack::Attributes(open, need) => self.attributes.request(user, file, (open, need), began).await.map(drop),
-            Lack::Piggyback(read) => {
-                // Each user needs an access mask of their own, but one request brings the data for all.
-                let joined = (read > 0).then(|| self.piggybacks.join(file.key()));
-                let other = joined.as_ref().filter(|(_, leader)| leader.is_none()).map(|(flight, _)| flight.clone());
-                self.lookup_for_open(user, file, if other.is_some() { 0 } else { read }).await?;
-                if let Some(other) = other {
-                    let _ = tokio::time::timeout(PIGGYBACK_WAIT, other).await;
-                }
-                Ok(())
-            }
+        let open = self.open(file, &file.state());
+        let Some(read) = self.piggyback(user, file, began) else {
+            return self.attributes.revalidate(user, file, open, began).await.map(drop);
+        };
+        // Each user needs an access mask of their own, but one request brings the data for all.
+        let joined = (read > 0).then(|| self.piggybacks.join(file.key()));
+        let other = joined.as_ref().filter(|(_, leader)| leader.is_none()).map(|(flight, _)| flight.clone());
+        let (read, recalls) = (if other.is_some() { 0 } else { read }, self.context.policy().opens_at_source());
+        let options = LookupOptions { access: true, read, open: true, recalls };
+        match self.attributes.fetch(user, file, options, Asked::Owner).await {
+            Ok((info, stamp)) => self.insert_small(file, &info, (stamp, Fill::Read)).await,
+            Err(error) => self.attributes.or_stale(file, open, error).map(drop)?,
         }
-    }
-
-    /// Fetches and caches the attributes, the user's access mask and the first `read` bytes.
-    async fn lookup_for_open(&self, user: &Credentials, file: &Arc<CachedFile>, read: u32) -> Result<(), SourceError> {
-        let options =
-            LookupOptions { access: true, read, open: true, recalls: self.context.policy().opens_at_source() };
-        let stamp = self.attributes.stamp_request();
-        match self.attributes.lookup_attributes(user, LookupTarget::Object(file.id()), options).await {
-            Ok(info) => {
-                self.admit_object(user, &info, Some(file), (stamp, Fill::Read)).await;
-                Ok(())
-            }
-            Err(error) => {
-                let open = self.open(file, &file.state());
-                self.attributes.or_stale(file, open, self.attributes.mark_if_stale(file, error)).map(drop)
-            }
+        if let Some(other) = other {
+            let _ = tokio::time::timeout(PIGGYBACK_WAIT, other).await;
         }
+        Ok(())
     }
 
     /// [`Operation::Open`] of this object, after its check.
@@ -234,13 +203,19 @@ impl DataCache {
     /// Whether this node can serve all of the cached version without the source.
     pub(crate) fn is_whole(&self, file: &CachedFile, state: &FileState) -> bool {
         let size = state.attributes.size;
-        size <= WHOLE_FILE_MAX && (0..size.div_ceil(CHUNK)).all(|index| self.has_chunk(file, state.version_id(), index))
+        size <= WHOLE_FILE_MAX && (0..size.div_ceil(CHUNK)).all(|index| self.has_chunk(file, state.data_id(), index))
     }
 
     /// The number of bytes to piggyback on an OPEN: all of a small file that is not cached, otherwise 0.
     pub(crate) fn piggyback_len(&self, file: &CachedFile, state: &FileState) -> u32 {
         let size = state.attributes.size;
         let small = file.kind() == FileKind::Regular && (1..=SMALL_FILE_MAX).contains(&size) && state.changing == 0;
-        if small && !self.has_chunk(file, state.version_id(), 0) { u32::try_from(size).unwrap_or(0) } else { 0 }
+        // Another node's data of a young file may be older than the open.
+        let is_obtainable = || state.young_until().is_none() || self.context.ownership.is_owner(file.cluster_key());
+        if small && is_obtainable() && !self.has_chunk(file, state.data_id(), 0) {
+            u32::try_from(size).unwrap_or(0)
+        } else {
+            0
+        }
     }
 }

@@ -11,14 +11,14 @@ use std::{
 
 use bytes::Bytes;
 use forebay_vfs::{
-    Credentials, FileKind, SourceError,
+    Credentials, SourceError,
     remote::{CROWD, LookupOptions},
 };
 
 use super::{
     CachedName, DirectoryCache, FOLLOWER_WAIT, PAGE_BYTES,
-    lookup::NOT_DIRECTORY,
-    open::{Opened, UNKNOWN_SIZE},
+    lookup::{Opened, must_be_directory},
+    open::UNKNOWN_SIZE,
 };
 use crate::{
     NO_ENTRY,
@@ -61,24 +61,22 @@ impl DirectoryCache {
     }
 
     /// Resolves a name as the source has it after the call `began`. For an open, a request also brings the user's access
-    /// mask and the data of a small file.
+    /// mask and the data of a small file. `None` in an outage that `serve_stale` may cover.
     pub(crate) async fn check_name(
         &self,
         user: &Credentials,
         (dir, name): (&Arc<CachedFile>, &[u8]),
         is_open: bool,
         began: Instant,
-    ) -> Opened {
-        if dir.kind() != FileKind::Directory {
-            return Err(NOT_DIRECTORY);
-        }
+    ) -> Result<Option<(Arc<CachedFile>, u64)>, SourceError> {
+        must_be_directory(dir)?;
         let dentry = self.cached_name(dir, name);
         let cached = match &dentry {
             CachedName::Positive(file) => Some((Before::of(file), Some(file.key()))),
             CachedName::Negative => Some((Before::of(dir), None)),
             CachedName::Uncached => None,
         };
-        let found = self.request_name(user, (dir, name), is_open.then_some(&dentry), began).await;
+        let found = Box::pin(self.request_name(user, (dir, name), is_open.then_some(&dentry), began)).await;
         match (cached, &found) {
             (Some((before, key)), Ok((file, _))) => {
                 let has_changed = key != Some(file.key()) || Before::of(file).version != before.version;
@@ -87,7 +85,7 @@ impl DirectoryCache {
             (Some((before, key)), Err(NO_ENTRY)) => self.attributes.count_check(before, key.is_some()),
             _ => self.context.counters.name_misses.increment(1),
         }
-        found
+        self.attributes.unless_outage(found)
     }
 
     /// `opened` is the name's dentry, if the call is an OPEN.

@@ -13,6 +13,7 @@ use forebay_vfs::{
 use super::DirectoryCache;
 use crate::{
     NO_ENTRY,
+    attributes::Asked,
     context::Miss,
     file::{CachedFile, CoarseTime, Found, Freshness, RequestStamp, digest},
     freshness::{self, Operation},
@@ -20,7 +21,10 @@ use crate::{
 };
 
 const NO_ACCESS: SourceError = SourceError::Errno(libc::EACCES);
-pub(super) const NOT_DIRECTORY: SourceError = SourceError::Errno(libc::ENOTDIR);
+const NOT_DIRECTORY: SourceError = SourceError::Errno(libc::ENOTDIR);
+
+/// A file, and the change attribute of its directory.
+pub(crate) type Opened = Result<(Arc<CachedFile>, u64), SourceError>;
 
 pub(crate) enum CachedName {
     Positive(Arc<CachedFile>),
@@ -126,9 +130,7 @@ impl DirectoryCache {
         name: &[u8],
         began: Instant,
     ) -> Result<Arc<CachedFile>, SourceError> {
-        if dir.kind() != FileKind::Directory {
-            return Err(NOT_DIRECTORY);
-        }
+        must_be_directory(dir)?;
         if let CachedName::Positive(child) = self.cached_name(dir, name)
             && named_at(&child) >= Some(began)
             && dir.state().asked >= Some(began)
@@ -139,15 +141,8 @@ impl DirectoryCache {
     }
 
     /// Resolves a name for an OPEN for writing, and returns the file and the directory's change attribute.
-    pub(crate) async fn open_to_write(
-        &self,
-        user: &Credentials,
-        dir: &Arc<CachedFile>,
-        name: &[u8],
-    ) -> Result<(Arc<CachedFile>, u64), SourceError> {
-        if dir.kind() != FileKind::Directory {
-            return Err(NOT_DIRECTORY);
-        }
+    pub(crate) async fn open_to_write(&self, user: &Credentials, dir: &Arc<CachedFile>, name: &[u8]) -> Opened {
+        must_be_directory(dir)?;
         let read = match self.cached_name(dir, name) {
             CachedName::Positive(file) if self.context.ownership.is_owner(file.cluster_key()) => {
                 self.data.piggyback_len(&file, &file.state())
@@ -162,16 +157,24 @@ impl DirectoryCache {
         user: &Credentials,
         (dir, name): (&Arc<CachedFile>, &[u8]),
         options: LookupOptions,
-    ) -> Result<(Arc<CachedFile>, u64), SourceError> {
-        let name = Bytes::copy_from_slice(name);
-        let request = || async {
-            let (stamp, target) = (self.attributes.stamp_request(), LookupTarget::Name(dir.id(), name.clone()));
-            match self.attributes.lookup_at_source(user, target, options).await {
-                Ok(reply) => self.cache_lookup(user, dir, &name, &reply, stamp).await,
-                Err(error) => Err(self.attributes.mark_if_stale(dir, error)),
-            }
-        };
-        self.context.share_check((Miss::NameAtSource(name.clone(), options), dir.key(), user), request).await
+    ) -> Opened {
+        let request = || async { self.fetch(user, (dir, name), options, Asked::Source).await?.0 };
+        self.context.share((Miss::CheckName(Bytes::copy_from_slice(name), options), dir.key(), user), request).await
+    }
+
+    /// Looks up a name and caches the result. Returns the directory's attributes too, if the reply has them.
+    pub(super) async fn fetch(
+        &self,
+        user: &Credentials,
+        (dir, name): (&Arc<CachedFile>, &[u8]),
+        options: LookupOptions,
+        asked: Asked,
+    ) -> Result<(Opened, Option<FileAttributes>), SourceError> {
+        let (stamp, target) =
+            (self.attributes.stamp_request(), LookupTarget::Name(dir.id(), Bytes::copy_from_slice(name)));
+        let reply = self.attributes.lookup(user, &target, options, asked).await;
+        let reply = reply.map_err(|error| self.attributes.mark_if_stale(dir, error))?;
+        Ok((self.cache_lookup(user, dir, name, &reply, stamp).await, reply.directory))
     }
 
     pub(crate) async fn lookup(
@@ -180,9 +183,7 @@ impl DirectoryCache {
         dir: &Arc<CachedFile>,
         name: &[u8],
     ) -> Result<Arc<CachedFile>, SourceError> {
-        if dir.kind() != FileKind::Directory {
-            return Err(NOT_DIRECTORY);
-        }
+        must_be_directory(dir)?;
         let began = Instant::now();
         let is_cached = || !matches!(self.dentry(user, dir, name), CachedName::Uncached);
         // Revalidating the directory revalidates all of its dentries. If it has changed, the lookup needs no access mask.
@@ -261,18 +262,11 @@ impl DirectoryCache {
         name: &[u8],
     ) -> (Result<Arc<CachedFile>, SourceError>, Option<FileAttributes>) {
         self.context.counters.name_misses.increment(1);
-        let stamp = self.attributes.stamp_request();
-        let target = LookupTarget::Name(dir.id(), Bytes::copy_from_slice(name));
-        let reply = match self.bypasses_owner(dir) {
-            true => Box::pin(self.attributes.lookup_at_source(user, target, self.name_options(0))).await,
-            false => self.attributes.lookup(user, &target, self.name_options(0)).await,
-        };
-        match reply {
-            Ok(reply) => {
-                (self.cache_lookup(user, dir, name, &reply, stamp).await.map(|(file, _)| file), reply.directory)
-            }
+        let asked = if self.bypasses_owner(dir) { Asked::Source } else { Asked::Owner };
+        match self.fetch(user, (dir, name), self.name_options(0), asked).await {
+            Ok((found, directory)) => (found.map(|(file, _)| file), directory),
             Err(SourceError::Unavailable) => (self.lookup_stale(user, dir, name), None),
-            Err(error) => (Err(self.attributes.mark_if_stale(dir, error)), None),
+            Err(error) => (Err(error), None),
         }
     }
 
@@ -306,7 +300,7 @@ impl DirectoryCache {
         name: &[u8],
         reply: &LookupResult,
         stamp: RequestStamp,
-    ) -> Result<(Arc<CachedFile>, u64), SourceError> {
+    ) -> Opened {
         let current = reply
             .directory
             .as_ref()
@@ -422,6 +416,10 @@ impl DirectoryCache {
         }
         file
     }
+}
+
+pub(super) fn must_be_directory(dir: &CachedFile) -> Result<(), SourceError> {
+    if dir.kind() == FileKind::Directory { Ok(()) } else { Err(NOT_DIRECTORY) }
 }
 
 fn named_at(dir: &CachedFile) -> Option<Instant> {

@@ -205,9 +205,7 @@ impl DirectoryCache {
         request: ListRequest<'_>,
         sink: EntrySink<'_>,
     ) -> Result<bool, SourceError> {
-        if dir.kind() != FileKind::Directory {
-            return Err(SourceError::Errno(libc::ENOTDIR));
-        }
+        lookup::must_be_directory(dir)?;
         let began = Instant::now();
         let access = self.attributes.access(user, dir, self.stat(), began).await?;
         if !access.read {
@@ -693,8 +691,7 @@ impl DirectoryCache {
             let file = want_files.then_some(Err(SourceError::Unavailable));
             return sink(DirectoryEntry { cookie, name, fileid, kind, file });
         };
-        let attributes =
-            FileAttributes { change: self.attributes.client_change(&state, attributes.change), ..*attributes };
+        let attributes = self.attributes.client_attributes(&state, attributes);
         drop(state);
         let id = ObjectId { fsid: file.fsid(), handle };
         sink(DirectoryEntry { cookie, name, fileid, kind, file: Some(Ok(EntryObject::Told { id, attributes })) })

@@ -3,17 +3,18 @@
 use std::{sync::Arc, time::Instant};
 
 use bytes::Bytes;
-use forebay_vfs::{Credentials, FileKind, SourceError, remote::LookupTarget};
+use forebay_vfs::{Credentials, SourceError};
 
-use super::{CachedName, DirectoryCache, lookup::NOT_DIRECTORY};
+use super::{
+    CachedName, DirectoryCache,
+    lookup::{Opened, must_be_directory},
+};
 use crate::{
     NO_ENTRY,
+    attributes::Asked,
     context::Miss,
     file::{CachedFile, FileState},
 };
-
-/// A file, and the change attribute of its directory.
-pub(super) type Opened = Result<(Arc<CachedFile>, u64), SourceError>;
 
 /// The bytes to request of a file that is not cached. Most files are small, and the source sends no more than exists.
 pub(super) const UNKNOWN_SIZE: u32 = 32 << 10;
@@ -27,9 +28,7 @@ impl DirectoryCache {
         dir: &Arc<CachedFile>,
         name: &[u8],
     ) -> Opened {
-        if dir.kind() != FileKind::Directory {
-            return Err(NOT_DIRECTORY);
-        }
+        must_be_directory(dir)?;
         let began = Instant::now();
         if let Some(found) = self.open_cached(user, (dir, name), began) {
             return found;
@@ -170,18 +169,11 @@ impl DirectoryCache {
         read: u32,
     ) -> Result<(Arc<CachedFile>, u64, bool), SourceError> {
         self.context.counters.name_misses.increment(1);
-        let stamp = self.attributes.stamp_request();
-        let target = LookupTarget::Name(dir.id(), name.clone());
-        match self.attributes.lookup(user, &target, self.open_options(read)).await {
-            Ok(reply) => {
-                self.cache_lookup(user, dir, name, &reply, stamp).await.map(|(file, change)| (file, change, true))
-            }
+        match self.fetch(user, (dir, name), self.open_options(read), Asked::Owner).await {
             Err(SourceError::Unavailable) => {
-                let file = self.lookup_stale(user, dir, name)?;
-                let change = dir.state().attributes.change;
-                Ok((file, change, false))
+                Ok((self.lookup_stale(user, dir, name)?, dir.state().attributes.change, false))
             }
-            Err(error) => Err(self.attributes.mark_if_stale(dir, error)),
+            fetched => fetched?.0.map(|(file, change)| (file, change, true)),
         }
     }
 }

@@ -35,7 +35,6 @@ impl FileState {
     pub fn begin_mutation(&mut self, ticket: u64) {
         self.changing = self.changing.saturating_add(1);
         self.epoch = ticket;
-        self.flight = None;
         // Dentries may be carried across the mutation, but a listing no longer shows which names are missing.
         if let Some(dentries) = self.dentries() {
             dentries.clear_listing();
@@ -53,7 +52,6 @@ impl FileState {
         self.changing = self.changing.saturating_sub(1);
         self.set_changed(true);
         self.epoch = epoch;
-        self.flight = None;
         (self.grant, self.grant_age) = (0, ShortAge::ZERO);
         let carried_ms = carried.and_then(|_| self.carried_until(began, policy));
         self.carried_ms = carried_ms.unwrap_or(0);
@@ -73,9 +71,7 @@ impl FileState {
         self.window_since = began;
         match after {
             Some(after) => {
-                let same_permissions = (after.mode, after.uid, after.gid)
-                    == (self.attributes.mode, self.attributes.uid, self.attributes.gid);
-                if !same_permissions {
+                if !self.has_permissions_of(after) {
                     self.clear_access();
                 }
                 self.attributes = after.clone();

@@ -41,7 +41,9 @@ impl FileState {
 
     /// Whether the file is being rewritten, so that data which no client has requested would probably be wasted.
     pub(crate) fn is_volatile(&self) -> bool {
-        self.cold().is_some_and(|cold| cold.has_changed) || !is_stable(&self.attributes, crate::wall_clock())
+        self.cold().is_some_and(|cold| cold.has_changed)
+            || self.young_until().is_some()
+            || !is_stable(&self.attributes, crate::wall_clock())
     }
 
     /// Whether data that is prefetched for an open would probably be used. It would not if the version is tentative: the
@@ -51,7 +53,7 @@ impl FileState {
         let is_first = |it: &Unread| {
             !it.is_begun && parts::locate(it.index).0 == 0 && it.blocks.intersects(Blocks::covering(&(0..1)))
         };
-        self.version.is_stable() && !(is_beginning && self.unread().iter().any(is_first))
+        self.data_version().is_stable() && !(is_beginning && self.unread().iter().any(is_first))
     }
 
     fn unread(&self) -> &[Unread] {

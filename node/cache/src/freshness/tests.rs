@@ -1,4 +1,4 @@
-use forebay_vfs::{FileAttributes, ObjectId, SourceFsid, SourceHandle, Time};
+use forebay_vfs::{ObjectId, SourceHandle};
 
 use super::*;
 use crate::file::{CachedFile, FileIdentity, ReplyOrigin, RequestStamp};
@@ -65,25 +65,8 @@ fn rows() -> Vec<Row> {
 
 impl Row {
     fn entry(self, policy: &Policy, at: Instant) -> CachedFile {
-        let (fsid, time) = (SourceFsid(1), Time::default());
-        let attributes = FileAttributes {
-            fsid,
-            fileid: 1,
-            mounted_on_fileid: 1,
-            kind: self.kind,
-            mode: 0o644,
-            links: 1,
-            uid: 0,
-            gid: 0,
-            size: self.size,
-            space_used: self.size,
-            device: (0, 0),
-            accessed: time,
-            modified: time,
-            changed: time,
-            created: None,
-            change: 1,
-        };
+        let attributes = crate::policy::tests::attributes(self.kind, self.size);
+        let fsid = attributes.fsid;
         let identity =
             FileIdentity { id: ObjectId { fsid, handle: SourceHandle::new(b"f").unwrap() }, key: 1, is_root: false };
         let stamp = RequestStamp { at, wall: 1 << 62, received: at, epoch: 0, origin: ReplyOrigin::Source };

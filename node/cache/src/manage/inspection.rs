@@ -86,7 +86,7 @@ impl CachedSource {
         // Each node has its own ID for a tentative version.
         let known = self.attributes.table.peek(key).and_then(|known| {
             let state = known.state();
-            (version_of(&state.attributes) == file.version).then(|| (state.version_id(), state.asked))
+            (version_of(&state.attributes) == file.version).then(|| (state.data_id(), state.asked))
         });
         let (version, asked) = known.unwrap_or((file.version, None));
         let entries: Vec<_> = match file.size {

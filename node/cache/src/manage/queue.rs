@@ -8,6 +8,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64},
     },
+    time::Instant,
 };
 
 use super::{selection::Stripes, walk::TreeEntry};
@@ -17,6 +18,8 @@ use crate::policy::SMALL_FILE_MAX;
 /// The limits of one batch: about one COMPOUND at a source that allows replies of 1 MiB.
 const BATCH_FILES: usize = 128;
 const BATCH_BYTES: u64 = 1 << 20;
+/// The maximum number of recently modified files that wait for the end of the command. Further ones hold it up.
+pub(super) const DEFERRED_MAX: usize = 10_000;
 /// Size classes. The files of a batch have similar sizes, because one read size applies to all of them.
 const SIZE_CLASSES: [u64; 4] = [4 << 10, 16 << 10, 64 << 10, SMALL_FILE_MAX];
 
@@ -38,6 +41,8 @@ pub(super) enum Job {
     Batch(Vec<TreeEntry>),
     /// A file to start fetching chunk by chunk, and the number of the attempt.
     Open(Box<TreeEntry>, u32),
+    /// A recently modified file, and when to fetch it.
+    Wait(Box<TreeEntry>, Instant),
     /// The chunk at this index. Dequeuing it queues the next one.
     Chunk(Arc<LargeFile>, u64),
     /// Symbolic links to read together.
@@ -52,10 +57,17 @@ pub(super) enum Job {
 pub(super) struct Queue {
     pub(super) ready: VecDeque<Job>,
     bins: [Vec<TreeEntry>; SIZE_CLASSES.len()],
-    pub(super) deferred: Vec<TreeEntry>,
+    pub(super) deferred: Vec<(TreeEntry, Instant)>,
 }
 
 impl Queue {
+    pub(super) fn follow_up(&mut self, job: Job) {
+        match job {
+            Job::Wait(entry, due) if self.deferred.len() < DEFERRED_MAX => self.deferred.push((*entry, due)),
+            job => self.ready.push_front(job),
+        }
+    }
+
     pub(super) fn push(&mut self, entry: TreeEntry) {
         let size = entry.attributes.size;
         let Some(class) = SIZE_CLASSES.iter().position(|limit| size <= *limit) else {
@@ -91,32 +103,14 @@ impl Queue {
 #[allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 mod tests {
     use bytes::Bytes;
-    use forebay_vfs::{FileAttributes, FileKind, ObjectId, SourceFsid, SourceHandle, Time};
+    use forebay_vfs::{FileKind, ObjectId, SourceHandle};
 
     use super::*;
 
     fn tree_entry(size: u64) -> TreeEntry {
-        let fsid = SourceFsid(1);
-        let attributes = FileAttributes {
-            fsid,
-            fileid: 1,
-            mounted_on_fileid: 1,
-            kind: FileKind::Regular,
-            mode: 0o644,
-            links: 1,
-            uid: 0,
-            gid: 0,
-            size,
-            space_used: size,
-            device: (0, 0),
-            accessed: Time::default(),
-            modified: Time::default(),
-            changed: Time::default(),
-            created: None,
-            change: 1,
-        };
-        let id = ObjectId { fsid, handle: SourceHandle::new(b"f").unwrap() };
-        TreeEntry { id, key: 1, attributes, path: Bytes::new(), target: 0 }
+        let attributes = crate::policy::tests::attributes(FileKind::Regular, size);
+        let id = ObjectId { fsid: attributes.fsid, handle: SourceHandle::new(b"f").unwrap() };
+        TreeEntry { id, key: 1, attributes, path: Bytes::new(), target: 0, has_waited: false }
     }
 
     #[test]

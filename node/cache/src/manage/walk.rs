@@ -40,6 +40,8 @@ pub(super) struct TreeEntry {
     pub path: Bytes,
     /// The index of the walk's target, among several that are warmed together.
     pub target: usize,
+    /// Warming has waited for the file to become old enough.
+    pub has_waited: bool,
 }
 
 /// One result of a walk.
@@ -147,8 +149,14 @@ impl<'a> Walk<'a> {
         } else {
             let attributes = target.top.state().attributes.clone();
             let path = target.name.clone();
-            let entry =
-                TreeEntry { id: target.top.id(), key: target.top.key(), attributes, path: path.clone(), target: 0 };
+            let entry = TreeEntry {
+                id: target.top.id(),
+                key: target.top.key(),
+                attributes,
+                path: path.clone(),
+                target: 0,
+                has_waited: false,
+            };
             ready.push_back(Step::Page {
                 dir: None,
                 path,
@@ -218,6 +226,7 @@ impl<'a> Walk<'a> {
                         attributes: entry.attributes(file),
                         path,
                         target: 0,
+                        has_waited: false,
                     });
                 }
             }

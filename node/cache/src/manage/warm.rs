@@ -28,7 +28,7 @@ use tokio::sync::Semaphore;
 use super::{
     SelectedTarget, Target,
     progress::Progress,
-    queue::{Job, LargeFile, Queue},
+    queue::{DEFERRED_MAX, Job, LargeFile, Queue},
     selection::{Selection, Stripes},
     walk::{RetryTimer, Step, TreeEntry, Walk},
     window::Window,
@@ -52,8 +52,6 @@ pub const PARALLEL_MAX: usize = 256;
 const LINKS_PER_JOB: usize = 16;
 /// The number of queued jobs at which the walk pauses.
 const QUEUED_JOBS_MAX: usize = 256;
-/// The maximum number of recently modified files that are deferred until their versions are stable.
-const DEFERRED_MAX: usize = 10_000;
 /// How long to wait for a version to become stable. If the clocks differ by more, waiting longer does not help.
 const STABLE_WAIT: Duration = Duration::from_millis(2100);
 /// Warming stops once the source has not replied for this long.
@@ -168,7 +166,7 @@ impl<'a> Warmer<'a> {
             let may_walk = walk.is_some() && queue.ready.len() < QUEUED_JOBS_MAX;
             tokio::select! {
                 Some(follow_ups) = work.next(), if !work.is_empty() => {
-                    follow_ups.into_iter().for_each(|job| queue.ready.push_front(job));
+                    follow_ups.into_iter().for_each(|job| queue.follow_up(job));
                 }
                 step = async { walk.as_mut()?.next().await }, if may_walk => match step {
                     Some(step) => self.enqueue(index, step, &mut queue),
@@ -184,8 +182,10 @@ impl<'a> Warmer<'a> {
                         return;
                     }
                     let deferred = std::mem::take(&mut queue.deferred);
-                    tokio::time::sleep(STABLE_WAIT).await;
-                    deferred.into_iter().for_each(|entry| queue.push(entry));
+                    if let Some((entry, due)) = deferred.iter().max_by_key(|(_, due)| *due) {
+                        self.wait_for(entry, *due).await;
+                    }
+                    deferred.into_iter().for_each(|(entry, _)| queue.push(entry));
                     queue.flush();
                 }
             }
@@ -229,7 +229,7 @@ impl<'a> Warmer<'a> {
             } else if !is_stable(&entry.attributes, self.source.context.clock.now())
                 && queue.deferred.len() < DEFERRED_MAX
             {
-                queue.deferred.push(entry);
+                queue.deferred.push((entry, Instant::now() + STABLE_WAIT));
             } else {
                 queue.push(entry);
             }
@@ -248,6 +248,10 @@ impl<'a> Warmer<'a> {
         match job {
             Job::Batch(files) => return self.fetch_batch(files).await,
             Job::Open(entry, attempt) => return self.start_large(*entry, attempt).await.into_iter().collect(),
+            Job::Wait(entry, due) => {
+                self.wait_for(&entry, due).await;
+                return vec![Job::Open(entry, 1)];
+            }
             Job::Chunk(large, index) => return self.fetch_chunk(large, index).await.into_iter().collect(),
             Job::Links(links) => drop(join_all(links.iter().map(|entry| self.read_link(entry))).await),
             Job::Pin(files) => {
@@ -372,14 +376,31 @@ impl<'a> Warmer<'a> {
         if size > 0 && !whole {
             return Some(Job::Open(Box::new(entry), 1));
         }
-        self.cache_object(&object, stamp).await;
+        let file = self.cache_object(&object, stamp).await;
         entry.attributes.size = size;
+        if let Some(due) = self.due(&mut entry, &file) {
+            return Some(Job::Wait(Box::new(entry), due));
+        }
         if self.can_become_stable(&entry, &object) {
             return Some(Job::Open(Box::new(entry), 1));
         }
         self.count_done(&entry, size == 0);
         self.confirm_pin(&entry).await;
         None
+    }
+
+    /// When the data of a recently modified file will stay cached. A file that keeps changing is waited for only once.
+    fn due(&self, entry: &mut TreeEntry, file: &CachedFile) -> Option<Instant> {
+        let state = file.state();
+        let is_tentative = state.attributes.size > 0 && !is_stable(&state.attributes, self.source.context.clock.now());
+        let due = state.young_until().max(is_tentative.then(|| Instant::now() + STABLE_WAIT));
+        due.filter(|_| !std::mem::replace(&mut entry.has_waited, true))
+    }
+
+    async fn wait_for(&self, entry: &TreeEntry, due: Instant) {
+        let path = self.target(entry).display_path(&entry.path);
+        self.progress(entry).at(format!("{path} (recently modified; waiting)"));
+        tokio::time::sleep_until(due.into()).await;
     }
 
     /// Whether the cached version is tentative only because the file owner has not revalidated it yet.
@@ -406,20 +427,18 @@ impl<'a> Warmer<'a> {
             self.count_failed(&entry, SourceError::Stale);
             return None;
         }
-        if attempt == 1 && !is_stable(&object.attributes, self.source.context.clock.now()) {
-            // Data of a tentative version would be dropped as soon as the version becomes stable.
-            tokio::time::sleep(STABLE_WAIT).await;
-            return Some(Job::Open(Box::new(entry), 2));
-        }
         self.progress(&entry).at(self.target(&entry).display_path(&entry.path));
         let file = self.cache_object(&object, stamp).await;
         entry.attributes.size = object.attributes.size;
+        if let Some(due) = self.due(&mut entry, &file) {
+            return Some(Job::Wait(Box::new(entry), due));
+        }
         if self.can_become_stable(&entry, &object) {
             self.request(slice::from_ref(&entry), || attributes.attributes_at_source(user, &file)).await?;
         }
         let (version_id, size) = {
             let state = file.state();
-            (state.version_id(), state.attributes.size)
+            (state.data_id(), state.attributes.size)
         };
         entry.attributes.size = size;
         let stripes = self.target(&entry).stripes.clone();
@@ -481,7 +500,7 @@ impl<'a> Warmer<'a> {
 
     /// Finishes a file after its last chunk. If the file has changed meanwhile, it is fetched again.
     async fn finish_large(&self, large: &LargeFile) -> Option<Job> {
-        let same = large.file.state().version_id() == large.version_id;
+        let same = large.file.state().data_id() == large.version_id;
         if !same && large.attempt < ATTEMPTS_MAX {
             return Some(Job::Open(Box::new(large.entry.clone()), large.attempt + 1));
         }

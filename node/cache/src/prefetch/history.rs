@@ -163,7 +163,7 @@ impl History {
         if let Some(&slot) = index.find(hasher.hash_one(used.key), |slot| log[*slot as usize].key == used.key) {
             let entry = &mut log[slot as usize];
             let is_known = (used.needs - entry.needs).is_empty();
-            entry.needs = entry.needs | used.needs;
+            entry.needs |= used.needs;
             if used.parent != Key::NONE {
                 entry.parent = used.parent;
             }

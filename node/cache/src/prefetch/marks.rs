@@ -1,72 +1,37 @@
 //! What clients need of an object, and the marks by which the hit path notices a first use without taking a lock.
 
-use std::{
-    ops::{BitAnd, BitOr, Sub},
-    sync::atomic::{AtomicU16, Ordering::Relaxed},
-};
+use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
 
-/// A set of things that must be cached for a client's operation to be a hit.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Needs(u8);
+bitflags::bitflags! {
+    /// A set of things that must be cached for a client's operation to be a hit.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub(crate) struct Needs: u8 {
+        /// Attributes within their timeout.
+        const ATTRIBUTES = 1;
+        /// The user's access mask.
+        const ACCESS = 1 << 1;
+        /// Attributes within the one-second rule.
+        const FRESH = 1 << 2;
+        /// The beginning of a file.
+        const DATA = 1 << 3;
+        /// The first page of a directory, with the attributes of its entries.
+        const LISTING = 1 << 4;
+        /// The dentries of a directory.
+        const SEARCH = 1 << 5;
+        /// The user's complete listing of a directory, which shows that a name is missing.
+        const ALL_NAMES = 1 << 6;
+        /// A [check](crate::attributes::checks), which no prefetch can replace.
+        const CHECK = 1 << 7;
+    }
+}
 
 impl Needs {
-    pub(crate) const NONE: Self = Self(0);
-    /// Attributes within their timeout.
-    pub(crate) const ATTRIBUTES: Self = Self(1);
-    /// The user's access mask.
-    pub(crate) const ACCESS: Self = Self(1 << 1);
-    /// Attributes within the one-second rule.
-    pub(crate) const FRESH: Self = Self(1 << 2);
-    /// The beginning of a file.
-    pub(crate) const DATA: Self = Self(1 << 3);
-    /// The first page of a directory, with the attributes of its entries.
-    pub(crate) const LISTING: Self = Self(1 << 4);
-    /// The dentries of a directory.
-    pub(crate) const SEARCH: Self = Self(1 << 5);
-    /// The user's complete listing of a directory, which shows that a name is missing.
-    pub(crate) const ALL_NAMES: Self = Self(1 << 6);
+    pub(crate) const NONE: Self = Self::empty();
+    pub(crate) const METADATA: Self = Self::ATTRIBUTES.union(Self::ACCESS);
+    pub(crate) const OPEN: Self = Self::METADATA.union(Self::FRESH).union(Self::DATA);
 
-    /// A [check](crate::attributes::checks), which no prefetch can replace.
-    pub(crate) const CHECK: Self = Self(1 << 7);
-
-    pub(crate) const METADATA: Self = Self::ATTRIBUTES.with(Self::ACCESS);
-    pub(crate) const OPEN: Self = Self::METADATA.with(Self::FRESH).with(Self::DATA);
-
-    pub(crate) const fn with(self, other: Self) -> Self {
-        Self(self.0 | other.0)
-    }
-
-    /// Whether the sets intersect.
-    pub(crate) fn has(self, other: Self) -> bool {
-        self.0 & other.0 != 0
-    }
-
-    pub(crate) fn is_empty(self) -> bool {
-        self.0 == 0
-    }
-}
-
-impl BitOr for Needs {
-    type Output = Self;
-
-    fn bitor(self, other: Self) -> Self {
-        self.with(other)
-    }
-}
-
-impl BitAnd for Needs {
-    type Output = Self;
-
-    fn bitand(self, other: Self) -> Self {
-        Self(self.0 & other.0)
-    }
-}
-
-impl Sub for Needs {
-    type Output = Self;
-
-    fn sub(self, other: Self) -> Self {
-        Self(self.0 & !other.0)
+    pub(crate) fn has(self, any: Self) -> bool {
+        self.intersects(any)
     }
 }
 
@@ -88,17 +53,17 @@ impl Marks {
     /// Whether a hit with these needs is no news to the prefetcher.
     #[inline]
     pub(crate) fn is_repeat(&self, needs: Needs) -> bool {
-        let needs = u16::from(needs.0);
+        let needs = u16::from(needs.bits());
         self.0.load(Relaxed) & (needs | EXPIRING) == needs
     }
 
     pub(crate) fn used(&self) -> Needs {
-        Needs(self.0.load(Relaxed) as u8)
+        Needs::from_bits_retain(self.0.load(Relaxed) as u8)
     }
 
     /// Records a use, and returns the needs recorded before it.
     pub(crate) fn add_use(&self, needs: Needs) -> Needs {
-        Needs(self.0.fetch_or(needs.0.into(), Relaxed) as u8)
+        Needs::from_bits_retain(self.0.fetch_or(needs.bits().into(), Relaxed) as u8)
     }
 
     /// Begins a new period of validity.

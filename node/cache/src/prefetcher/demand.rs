@@ -18,7 +18,7 @@ use crate::{
     single_flight::Flight,
 };
 
-const SEARCH: Needs = Needs::METADATA.with(Needs::SEARCH);
+const SEARCH: Needs = Needs::METADATA.union(Needs::SEARCH);
 /// A miss waits for a prefetch for this many round trips plus this time, and then makes its own request. One slow file
 /// in a batch must not delay the others.
 const JOIN_ROUND_TRIPS: u32 = 3;

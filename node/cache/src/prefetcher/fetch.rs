@@ -79,7 +79,7 @@ impl Prefetcher {
         let needs = self.effective(file, needs);
         let mut check = |need: Needs, is_cached: &dyn Fn() -> bool| {
             if needs.has(need) && !is_cached() {
-                missing = missing | need;
+                missing |= need;
             }
         };
         let state = file.state();
@@ -94,7 +94,7 @@ impl Prefetcher {
         });
         check(Needs::ACCESS, &|| state.access(who, self.attributes.access_cutoff(file, at)).is_some());
         if file.kind() == FileKind::Regular && state.attributes.size > 0 {
-            check(Needs::DATA, &|| self.data.has_head(file, state.version_id()));
+            check(Needs::DATA, &|| self.data.has_head(file, state.data_id()));
         }
         if file.kind() == FileKind::Directory {
             check(Needs::ALL_NAMES, &|| state.has_all_names(who));

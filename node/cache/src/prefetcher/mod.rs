@@ -218,7 +218,7 @@ impl Prefetcher {
         let client = user.map(|user| user.machine).unwrap_or_default();
         if outcome == Outcome::Miss {
             ledger.record_failure(Item::Metadata(key));
-            let version_id = file.state().version_id();
+            let version_id = file.state().data_id();
             if event.needs.has(Needs::DATA) && !self.data.has_head(file, version_id) {
                 ledger.record_failure(Item::Head(key));
                 if file.is_small() {
@@ -238,7 +238,7 @@ impl Prefetcher {
         let (listed, size) = {
             let state = file.state();
             if needs.has(Needs::ALL_NAMES) && !user.is_some_and(|user| state.has_all_names(digest(user))) {
-                needs = needs - Needs::ALL_NAMES;
+                needs -= Needs::ALL_NAMES;
             }
             (state.listed(), state.attributes.size)
         };

@@ -45,19 +45,6 @@ impl CachingVolume for CachedVolume {
         self.0.runs.last_mutation(downcast::<CachedFile>(dir).ok()?.key())
     }
 
-    async fn read_at_source(
-        &self,
-        user: &Credentials,
-        file: &Arc<dyn Object>,
-        offset: u64,
-        count: u32,
-    ) -> Result<(bytes::Bytes, bool)> {
-        let (file, range) = (downcast_arc::<CachedFile>(file)?, offset..offset.saturating_add(count.into()));
-        let bytes = self.on(user, &file, pin!(self.0.data.read_uncached(user, &file, 0, range))).await?;
-        let is_end = bytes.len() < count as usize;
-        Ok((bytes, is_end))
-    }
-
     async fn revalidate_to_lock(
         &self,
         user: &Credentials,
@@ -98,7 +85,8 @@ impl CachingVolume for CachedVolume {
         let is_kept = |file: &CachedFile| {
             let state = file.state();
             state.is_retained()
-                || (state.version.is_stable() || state.attributes.size == 0) && self.0.data.is_whole(file, &state)
+                || (state.data_version().is_stable() || state.attributes.size == 0)
+                    && self.0.data.is_whole(file, &state)
         };
         let has_opens = self.0.policy().opens_at_source() && !self.0.context.is_nfs3 && !self.is_source_down();
         has_opens && (writes || !downcast(file).is_ok_and(is_kept))

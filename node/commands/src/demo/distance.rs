@@ -26,7 +26,7 @@ pub(super) fn make_files(tree: &Path) -> std::io::Result<()> {
     for directory in (0..DIRECTORIES).map(|number| tree.join(format!("job/{number}"))) {
         std::fs::create_dir_all(&directory)?;
         for number in 0..FILES {
-            std::fs::write(directory.join(format!("file-{number:05}")), pattern(number.into(), SMALL_FILE))?;
+            super::write_sample(&directory.join(format!("file-{number:05}")), [pattern(number.into(), SMALL_FILE)])?;
         }
     }
     Ok(())

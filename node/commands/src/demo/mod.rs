@@ -227,17 +227,21 @@ fn step(what: &str, work: impl FnOnce() -> anyhow::Result<String>) -> anyhow::Re
     Ok(())
 }
 
-fn make_tree(tree: &Path, arguments: &Arguments) -> anyhow::Result<String> {
+/// Writes a file and dates it back, because the data of one that has just been written at the source is not kept.
+fn write_sample(path: &Path, pieces: impl IntoIterator<Item: AsRef<[u8]>>) -> std::io::Result<()> {
     use std::io::Write;
+    let mut file = std::fs::File::create(path)?;
+    pieces.into_iter().try_for_each(|piece| file.write_all(piece.as_ref()))?;
+    file.set_modified(std::time::SystemTime::now() - Duration::from_secs(3_600))
+}
+
+fn make_tree(tree: &Path, arguments: &Arguments) -> anyhow::Result<String> {
     let small = tree.join("small");
     std::fs::create_dir_all(&small)?;
     for number in 0..arguments.files {
-        std::fs::write(small.join(format!("file-{number:05}")), pattern(u64::from(number), SMALL_FILE))?;
+        write_sample(&small.join(format!("file-{number:05}")), [pattern(u64::from(number), SMALL_FILE)])?;
     }
     distance::make_files(tree)?;
-    let mut large = std::fs::File::create(tree.join("large"))?;
-    for chunk in 0..u64::from(arguments.megabytes) {
-        large.write_all(&pattern(chunk, 1 << 20))?;
-    }
+    write_sample(&tree.join("large"), (0..arguments.megabytes).map(|chunk| pattern(chunk.into(), 1 << 20)))?;
     Ok(format!("a file of {} MiB and {} of 4 KiB", arguments.megabytes, arguments.files))
 }

@@ -129,7 +129,7 @@ impl<'a> Context<'a> {
     /// The call, as a volume is told of it.
     #[inline]
     pub(crate) fn call(&self, purpose: Use) -> Call {
-        Call { began: self.began, purpose }
+        Call { began: self.began, purpose, opened: None }
     }
 
     pub fn current(&self) -> Result<&Node, Status> {

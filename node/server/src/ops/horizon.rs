@@ -26,7 +26,7 @@ pub(super) async fn advance(cx: &Context<'_>, node: &ExportObject) {
 fn overdue<'a>(cx: &'a Context<'_>) -> Option<&'a dyn CachingVolume> {
     let node = cx.file().ok()?;
     let horizon = cx.with_traffic(|traffic| traffic.horizons.of(node.export.id())).max(cx.peer.inherited_horizon())?;
-    let call = Call { began: horizon + Duration::from_nanos(1), purpose: Use::Exact };
+    let call = Call { began: horizon + Duration::from_nanos(1), purpose: Use::Exact, opened: None };
     let cache = node.volume().as_cache().filter(|cache| cache.lock_policy().has_horizons)?;
     node.attributes_now(call).is_none().then_some(cache)
 }

@@ -181,7 +181,7 @@ pub(crate) async fn authorize_by_permission(cx: &Context<'_>, node: &ExportObjec
     }
     // An owner's descriptor may be older than the mode. Only a file server knows whom it takes for the owner.
     match cache {
-        Some(cache) => Ok(cache.read_at_source(&cx.credentials(node), &node.file, 0, 1).await.map(drop)?),
+        Some(_) => Ok(node.read(cx.caller, 0, 1, cx.call(Use::Exact)).await.map(drop)?),
         None if node.attributes(cx.caller).await?.uid == cx.uid(node) => Ok(()),
         None => Err(Status::Access),
     }

@@ -17,6 +17,7 @@ use forebay_proto::{
     xdr::Opaque,
 };
 use forebay_telemetry::trace;
+use forebay_vfs::volume::Use;
 
 use super::{
     Context, FastResult, OutOfLine, authorize, authorize_now, confirmation, layouts, regular, visits::Reading,
@@ -74,8 +75,8 @@ pub async fn run(cx: &Context<'_>, args: &ReadArgs) -> Result<ReadOk, Status> {
 pub(crate) async fn run_at_source(cx: &Context<'_>, args: &ReadArgs) -> Result<ReadOk, Status> {
     let node = regular(cx.file()?)?;
     authorize(cx, node, &args.stateid, open::ACCESS_READ).await?;
-    let (cache, count) = (node.volume().as_cache().ok_or(Status::ServerFault)?, count(cx, args).min(IO_MAX));
-    let (data, eof) = cache.read_at_source(&cx.credentials(node), &node.file, args.offset, count).await?;
+    let (data, eof) =
+        node.read(cx.caller, args.offset, count(cx, args).min(IO_MAX) as usize, cx.call(Use::Exact)).await?;
     build_reply(ReadData { data, eof })
 }
 

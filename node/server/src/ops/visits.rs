@@ -61,8 +61,9 @@ impl Reading {
         let has_open = cx.peer.is_nfs3() || !matches!(args.stateid, Stateid::ANONYMOUS | Stateid::READ_BYPASS);
         let range = args.offset..args.offset.saturating_add(args.count.into());
         let key = key(cx, node).filter(|_| has_open && !range.is_empty());
-        let is_repeated = key.is_some_and(|key| cx.server.visits.may_have_read(key, &range));
-        Self { call: cx.call(if is_repeated { Use::Reread } else { Use::Data }), range: key.map(|key| (key, range)) }
+        let (is_repeated, opened) = key.map_or((false, None), |key| cx.server.visits.before_read(key, &range));
+        let call = Call { opened, ..cx.call(if is_repeated { Use::Reread } else { Use::Data }) };
+        Self { call, range: key.map(|key| (key, range)) }
     }
 
     /// Records what the client gets. At the end of the file, it has learnt about all of its range.

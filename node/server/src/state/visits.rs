@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::StateKey;
 
@@ -31,6 +31,8 @@ pub(crate) struct Visit {
     /// When the call began for which the source was asked.
     began: Instant,
     answered: Instant,
+    /// The client opens the object at another node, so `began` may precede its latest open.
+    is_indirect: bool,
     /// The client has begun to list the directory.
     is_listed: bool,
     /// What the client has read, in ascending order and with gaps in between.
@@ -40,7 +42,7 @@ pub(crate) struct Visit {
 impl Visit {
     /// The visit of a client that may have read anything.
     fn unknown(began: Instant, answered: Instant) -> Self {
-        Self { began, answered, is_listed: false, read: Vec::from_iter(Some(0..u64::MAX)) }
+        Self { began, answered, is_indirect: false, is_listed: false, read: Vec::from_iter(Some(0..u64::MAX)) }
     }
 
     fn bytes(&self) -> usize {
@@ -75,9 +77,18 @@ struct Shard {
 pub(crate) struct Visits([Mutex<Shard>; SHARDS]);
 
 impl Visits {
+    fn shard(&self, key: Key) -> MutexGuard<'_, Shard> {
+        self.0[(key.0 ^ key.1.0 as u64) as usize % SHARDS].lock()
+    }
+
+    fn peek<T>(&self, key: Key, look: impl FnOnce(&Visit) -> Option<T>) -> Option<T> {
+        let shard = self.shard(key);
+        shard.young.get(&key).or_else(|| shard.old.get(&key)).and_then(look)
+    }
+
     /// Lets `work` use, create or replace a visit.
     fn with<T>(&self, key: Key, work: impl FnOnce(&mut Option<Visit>) -> T) -> T {
-        let shard = &mut *self.0[(key.0 ^ key.1.0 as u64) as usize % SHARDS].lock();
+        let shard = &mut *self.shard(key);
         let young = shard.young.remove(&key).inspect(|visit| shard.young_bytes -= visit.bytes());
         let mut visit = young.or_else(|| shard.old.remove(&key));
         let result = work(&mut visit);
@@ -97,7 +108,7 @@ impl Visits {
             let visit = visit.get_or_insert_with(|| Visit::unknown(began, answered));
             (visit.began, visit.answered, visit.is_listed) = (began.max(visit.began), answered, false);
             if is_open {
-                visit.read = Vec::new();
+                (visit.read, visit.is_indirect) = (Vec::new(), false);
             }
         });
     }
@@ -105,18 +116,20 @@ impl Visits {
     /// Takes a call that `began` then for an open, unless the client has a visit.
     pub(crate) fn begin_if_unknown(&self, key: Key, began: Instant) {
         self.with(key, |visit| {
-            visit.get_or_insert_with(|| Visit { read: Vec::new(), ..Visit::unknown(began, began) });
+            visit.get_or_insert_with(|| Visit { read: Vec::new(), ..Visit::unknown(began, began) }).is_indirect = true;
         });
     }
 
     /// Whether a call that `began` then continues an open.
     pub(crate) fn is_opening(&self, key: Key, began: Instant) -> bool {
-        self.with(key, |visit| visit.as_ref().is_some_and(|visit| began < visit.answered + OPEN_TIME))
+        self.peek(key, |visit| Some(visit.answered)).is_some_and(|answered| began < answered + OPEN_TIME)
     }
 
-    /// Whether the client may have read a byte of this range in its open.
-    pub(crate) fn may_have_read(&self, key: Key, range: &Range<u64>) -> bool {
-        self.with(key, |visit| visit.as_ref().is_none_or(|visit| visit.has_read(range)))
+    /// Whether the client may have read a byte of this range in its open. If not, also when it last asked for the object,
+    /// if that is known.
+    pub(crate) fn before_read(&self, key: Key, range: &Range<u64>) -> (bool, Option<Instant>) {
+        let first = |visit: &Visit| (!visit.has_read(range)).then_some((!visit.is_indirect).then_some(visit.began));
+        self.peek(key, first).map_or((true, None), |opened| (false, opened))
     }
 
     pub(crate) fn add_read(&self, key: Key, range: Range<u64>) {
@@ -144,22 +157,22 @@ mod tests {
     #[test]
     fn range_that_was_read_is_always_known_and_others_only_beyond_the_limit() {
         let (visits, now, mut random) = (Visits::default(), Instant::now(), fastrand::Rng::with_seed(1));
-        assert!(visits.may_have_read(KEY, &(0..1)), "nothing is known of this open");
+        assert!(visits.before_read(KEY, &(0..1)).0, "nothing is known of this open");
         visits.begin(KEY, (now, now), true);
         let mut is_read = vec![false; 1 << 20];
         for round in 0..3 * RANGES_MAX {
             let start = random.usize(..is_read.len() - 8);
             let end = start + random.usize(1..8);
             let (range, overlaps) = (start as u64..end as u64, is_read[start..end].contains(&true));
-            let is_known = visits.may_have_read(KEY, &range);
+            let is_known = visits.before_read(KEY, &range).0;
             assert!(is_known == overlaps || is_known && round >= RANGES_MAX, "round {round}: {range:?}");
             visits.add_read(KEY, range);
             is_read[start..end].fill(true);
         }
         visits.begin(KEY, (now, now), false);
-        assert!(visits.may_have_read(KEY, &(0..1 << 20)), "only an open forgets");
+        assert!(visits.before_read(KEY, &(0..1 << 20)).0, "only an open forgets");
         visits.begin(KEY, (now, now), true);
-        assert!(!visits.may_have_read(KEY, &(0..1 << 20)));
+        assert!(!visits.before_read(KEY, &(0..1 << 20)).0);
     }
 
     #[test]
@@ -170,14 +183,24 @@ mod tests {
         visits.begin(KEY, (now, now), true);
         for other in others.clone() {
             visits.begin(other, (now, now), true);
-            assert!(!visits.may_have_read(KEY, &(0..1)));
+            visits.add_read(KEY, 1..2);
+            assert!(!visits.before_read(KEY, &(0..1)).0);
         }
         let held = |shard: &Mutex<Shard>| {
             let shard = shard.lock();
             shard.young.values().chain(shard.old.values()).map(Visit::bytes).sum::<usize>()
         };
         assert!(visits.0.iter().all(|shard| held(shard) <= BYTES_MAX / SHARDS));
-        assert!(others.take(1).all(|forgotten| visits.may_have_read(forgotten, &(0..1))));
+        assert!(others.take(1).all(|forgotten| visits.before_read(forgotten, &(0..1)).0));
+    }
+
+    #[test]
+    fn data_server_does_not_know_when_a_file_was_opened() {
+        let (visits, now) = (Visits::default(), Instant::now());
+        visits.begin_if_unknown(KEY, now);
+        assert_eq!(visits.before_read(KEY, &(0..1)), (false, None));
+        visits.begin(KEY, (now, now), true);
+        assert_eq!(visits.before_read(KEY, &(0..1)), (false, Some(now)));
     }
 
     #[test]

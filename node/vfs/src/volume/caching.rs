@@ -31,15 +31,6 @@ pub trait CachingVolume: Send + Sync {
     /// change. Unless that reply was atomic, one may still lie between them.
     fn last_mutation(&self, dir: &dyn Object) -> Option<(u64, u64)>;
 
-    /// Reads from the source as this user, past the cache. Returns the data, and whether it reaches the end of the file.
-    async fn read_at_source(
-        &self,
-        user: &Credentials,
-        file: &Arc<dyn Object>,
-        offset: u64,
-        count: u32,
-    ) -> Result<(bytes::Bytes, bool)>;
-
     /// Adds to the waits of the export's clients.
     fn record_wait(&self, wait: ServerWait, time: Duration);
 

@@ -10,6 +10,8 @@ pub struct Call {
     /// Whatever has been requested from the source since this time is exact.
     pub began: Instant,
     pub purpose: Use,
+    /// When the client last opened or asked for the file that it reads, if that is known.
+    pub opened: Option<Instant>,
 }
 
 /// What a call needs an answer for.
@@ -28,14 +30,14 @@ pub enum Use {
     Open,
     /// An open that may write. An append at an old size would overwrite data.
     OpenToWrite,
-    /// The source's own answer, under every policy and also in an outage.
+    /// The source's own answer, under every policy and also in an outage. Data is read as the caller.
     Exact,
 }
 
 impl Use {
     /// A call that begins now.
     pub fn now(self) -> Call {
-        Call { began: Instant::now(), purpose: self }
+        Call { began: Instant::now(), purpose: self, opened: None }
     }
 
     pub fn is_open(self) -> bool {

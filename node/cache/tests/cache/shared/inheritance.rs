@@ -3,9 +3,12 @@
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use bytes::Bytes;
-use forebay_cache::Consistency;
+use forebay_cache::{CachedVolume, Consistency};
 use forebay_fixtures::{apply, model::pattern, superuser};
-use forebay_vfs::{SetAttributes, SetTime};
+use forebay_vfs::{
+    SetAttributes, SetTime,
+    volume::{Use, Volume as _},
+};
 
 use crate::shared::cluster::{Cluster, Member, options};
 
@@ -138,7 +141,8 @@ async fn permissions_are_requested_again_after_a_change_that_keeps_the_mode() {
         set(cluster.node(at), SetAttributes { mode: Some(0o644), ..SetAttributes::default() }).await;
         for (node, file) in &files {
             node.cached.attributes(&superuser(), file).await.unwrap();
-            assert_eq!(node.cached.access_now(&superuser(), file), None, "node {:?} after a chmod at {at}", node.id);
+            let cached = CachedVolume(node.cached.clone()).access_now(&superuser(), &**file, Use::Attributes.now());
+            assert!(cached.is_none(), "node {:?} after a chmod at {at}", node.id);
         }
     }
 }

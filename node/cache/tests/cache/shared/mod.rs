@@ -20,3 +20,4 @@ mod publishing;
 mod ring_change;
 mod unlinking;
 mod visibility;
+mod young_files;

@@ -8,10 +8,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use forebay_cache::{CachedFile, CachedOptions, Consistency, OnPartition, Policy};
+use forebay_cache::{CachedFile, CachedOptions, CachedVolume, Consistency, OnPartition, Policy};
 use forebay_coherence::coherence::Route;
 use forebay_fixtures::{File, apply, superuser};
-use forebay_vfs::{DirectoryEntry, EntryObject, SetAttributes, SetTime, SourceError, Time};
+use forebay_vfs::{
+    DirectoryEntry, EntryObject, SetAttributes, SetTime, SourceError, Time,
+    volume::{Call, Use, Volume as _},
+};
 use futures_util::StreamExt as _;
 
 use crate::shared::cluster::{Cluster, Member, options};
@@ -185,9 +188,11 @@ async fn sequential_writes_share_one_write_intent() {
             let (text, began) = (Bytes::from(format!("{number:08}")), Instant::now());
             writer.cached.write(&by, file, 0, text.clone(), true).await.unwrap();
             // A client sends GETATTR in the same COMPOUND.
-            let attrs = writer.cached.attributes_since(file, began).unwrap();
+            let since =
+                |began| CachedVolume(writer.cached.clone()).attributes_now(&**file, Call { began, ..Use::Exact.now() });
+            let attrs = since(began).unwrap().unwrap();
             assert_eq!(attrs.size, 8);
-            assert_eq!(writer.cached.attributes_since(file, Instant::now()), None, "a later call must revalidate");
+            assert_eq!(since(Instant::now()), None, "a later call must revalidate");
             if number % 50 == 0 {
                 for (reader, file) in &files {
                     let (bytes, _) = reader.cached.read(&by, file, 0, 100).await.unwrap();
@@ -343,7 +348,8 @@ async fn concurrent_lookups_are_cached_at_every_node() {
             let name = format!("file{number}");
             let file = member.cached.lookup_now(&by, &member.root, name.as_bytes()).and_then(Result::ok);
             file.is_some_and(|file| {
-                member.cached.access_now(&by, &file).is_some() && member.cached.attributes_now(&file).is_some()
+                CachedVolume(member.cached.clone()).access_now(&by, &*file, Use::Attributes.now()).is_some()
+                    && member.cached.attributes_now(&file).is_some()
             })
         };
         let cached = (0..FILES).filter(is_cached).count();

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use forebay_cache::CachedVolume;
 use forebay_cache::{CachedOptions, Consistency, Policy};
 use forebay_fixtures::{apply, superuser};
+use forebay_vfs::volume::Volume as _;
 
 use crate::standalone::Bench;
 
@@ -187,14 +189,14 @@ async fn cached_reads_update_source_atime_once_a_day() {
         let warm = bench.lookup("warm").await.unwrap();
         bench.upstream.take_calls();
         for _ in 0..5 {
-            bench.cached.touch_atime(&superuser(), &warm);
+            CachedVolume(bench.cached.clone()).tell_access(&superuser(), &(warm.clone() as _));
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
         assert_eq!(bench.upstream.take_calls().get("read").copied(), atime.then_some(1), "atime={atime}");
         // A file that was just read from the source needs no extra read to update its atime.
         let cold = bench.open("cold").await.unwrap();
         bench.upstream.take_calls();
-        bench.cached.touch_atime(&superuser(), &cold);
+        CachedVolume(bench.cached.clone()).tell_access(&superuser(), &(cold.clone() as _));
         tokio::time::sleep(Duration::from_millis(100)).await;
         assert_eq!(bench.upstream.take_calls().len(), 0);
     }
@@ -213,7 +215,7 @@ async fn atime_updates_stop_if_source_counts_reads_as_changes() {
     for name in ["one", "two", "three"] {
         let file = bench.lookup(name).await.unwrap();
         bench.upstream.take_calls();
-        bench.cached.touch_atime(&superuser(), &file);
+        CachedVolume(bench.cached.clone()).tell_access(&superuser(), &(file.clone() as _));
         tokio::time::sleep(Duration::from_millis(100)).await;
         read += bench.upstream.take_calls().get("read").copied().unwrap_or(0);
     }

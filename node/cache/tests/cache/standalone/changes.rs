@@ -157,7 +157,7 @@ async fn removed_open_file_is_silly_renamed() {
     assert_eq!(bench.read(&file, 0, 100).await, "still here");
     let remaining = || bench.files.names("").len();
     assert_eq!(remaining(), 1);
-    hidden.unwrap().remove();
+    drop(hidden.unwrap());
     forebay_fixtures::eventually("the silly-renamed file is removed", || remaining() == 0).await;
 }
 
@@ -173,7 +173,7 @@ async fn silly_rename_does_not_widen_access_to_file() {
             bench.files.chmod(path, mode);
         }
         bench.settle().await;
-        bench.cached.invalidate_metadata();
+        bench.cached.expire_metadata();
         let root = bench.cached.root(&superuser()).await.unwrap();
         let d = bench.cached.lookup(&superuser(), &root, b"d").await.unwrap();
         let e = bench.cached.lookup(&superuser(), &d, b"e").await.unwrap();

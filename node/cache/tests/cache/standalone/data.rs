@@ -21,6 +21,21 @@ async fn a_small_file_costs_one_round_trip_cold_and_none_warm() {
     assert_eq!(bench.calls(), 0, "opens within one second share a revalidation");
 }
 
+/// The server sends such a read to learn whether the source lets a user read, whose access mask says no.
+#[apply(in_virtual_time)]
+async fn exact_read_is_never_answered_from_the_cache() {
+    use forebay_vfs::volume::{Use, Volume as _};
+    let bench = Bench::new(Consistency::CloseToOpen).await;
+    bench.files.put("file", "text");
+    bench.settle().await;
+    let (volume, call) = (forebay_cache::CachedVolume(bench.cached.clone()), Use::Exact.now());
+    let file: forebay_fixtures::File = bench.open("file").await.unwrap();
+    assert!(volume.read_now(&*file, 0, 1, Use::Data.now()).is_some() && volume.read_now(&*file, 0, 1, call).is_none());
+    bench.upstream.take_calls();
+    volume.read(&superuser(), &file, 0, 1, call).await.unwrap();
+    assert_eq!(bench.upstream.take_calls(), [("read", 1)].into());
+}
+
 #[apply(in_virtual_time)]
 async fn concurrent_readers_fetch_each_byte_once() {
     let bench = Bench::new(Consistency::CloseToOpen).await;

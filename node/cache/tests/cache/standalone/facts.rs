@@ -29,8 +29,16 @@ async fn each_fact_is_fetched_once_even_if_it_is_none_or_unsupported() {
     let object: std::sync::Arc<dyn Object> = file.clone();
     for is_cached in [false, true] {
         bench.upstream.take_calls();
-        assert_eq!(bench.cached.xattr_get(&who, &file, b"tag", Use::Attributes.now()).await, NONE);
-        assert_eq!(bench.cached.xattr_list(&who, &file, Use::Attributes.now()).await, Ok(Vec::new()));
+        assert_eq!(
+            CachedVolume(bench.cached.clone())
+                .xattr_get(&who, &(file.clone() as _), b"tag", Use::Attributes.now())
+                .await,
+            NONE
+        );
+        assert_eq!(
+            CachedVolume(bench.cached.clone()).xattr_list(&who, &(file.clone() as _), Use::Attributes.now()).await,
+            Ok(Vec::new())
+        );
         assert_eq!(bench.cached.seek(&who, &file, 0, SeekWhat::Hole).await, Ok(Some(1 << 20)));
         assert_eq!(volume.acl(&who, &object, Use::Attributes.now()).await, Err(SourceError::UNSUPPORTED));
         assert_eq!(bench.calls() == 0, is_cached);
@@ -50,14 +58,25 @@ async fn extended_attribute_follows_changes_through_the_cache_and_at_the_source(
         .object;
     for value in ["one", "two"].map(Bytes::from) {
         bench.cached.xattr_set(&who, &file, b"tag", &value, XattrSet::Either).await.unwrap();
-        assert_eq!(bench.cached.xattr_get(&who, &file, b"tag", Use::Attributes.now()).await, Ok(value));
+        assert_eq!(
+            CachedVolume(bench.cached.clone())
+                .xattr_get(&who, &(file.clone() as _), b"tag", Use::Attributes.now())
+                .await,
+            Ok(value)
+        );
     }
     bench.settle().await;
     bench.open("file").await.unwrap();
-    assert_eq!(bench.cached.xattr_get(&who, &file, b"tag", Use::Attributes.now()).await, Ok("two".into()));
+    assert_eq!(
+        CachedVolume(bench.cached.clone()).xattr_get(&who, &(file.clone() as _), b"tag", Use::Attributes.now()).await,
+        Ok("two".into())
+    );
     bench.files.0.xattr_remove(&who, &at_source, b"tag").await.unwrap();
     bench.open("file").await.unwrap();
-    assert_eq!(bench.cached.xattr_get(&who, &file, b"tag", Use::Attributes.now()).await, NONE);
+    assert_eq!(
+        CachedVolume(bench.cached.clone()).xattr_get(&who, &(file.clone() as _), b"tag", Use::Attributes.now()).await,
+        NONE
+    );
 }
 
 #[apply(in_virtual_time)]
@@ -66,7 +85,10 @@ async fn extended_attribute_is_served_only_to_a_user_who_has_read_it_and_may_sti
     let file = bench.open("file").await.unwrap();
     let asks = async |uid| {
         bench.upstream.take_calls();
-        bench.cached.xattr_list(&user(uid), &file, Use::Attributes.now()).await.unwrap();
+        CachedVolume(bench.cached.clone())
+            .xattr_list(&user(uid), &(file.clone() as _), Use::Attributes.now())
+            .await
+            .unwrap();
         bench.upstream.take_calls().contains_key("listxattrs")
     };
     assert_eq!([asks(1).await, asks(2).await, asks(1).await, asks(2).await], [true, true, false, false]);

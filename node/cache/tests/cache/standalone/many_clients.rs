@@ -94,11 +94,10 @@ impl Farm {
 /// Lets each user make the call, a fifth of a millisecond after the previous one. Returns the result, which must be the
 /// same for all, the calls and bytes at the source, and the longest wait.
 async fn cost(policy: Consistency, call: &str, users: &[Credentials]) -> (Result<(), SourceError>, u64, u64, Duration) {
-    let farm = Farm::new(policy).await;
-    let object = farm.find(if call == "readlink" { "link" } else { "file" }).await;
-    if ["lookup", "open by name", "putfh"].contains(&call) {
-        farm.volume.0.invalidate_metadata();
-    }
+    // With an object from another cache of the same files, this one has no entry for it.
+    let (other, farm) = (Farm::new(policy).await, Farm::new(policy).await);
+    let finder = if ["lookup", "open by name", "putfh"].contains(&call) { &other } else { &farm };
+    let object = finder.find(if call == "readlink" { "link" } else { "file" }).await;
     farm.upstream.take_calls();
     let (farm, object) = (&farm, &object);
     let calls = users.iter().enumerate().map(|(index, who)| async move {

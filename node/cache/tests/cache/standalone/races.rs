@@ -128,7 +128,7 @@ async fn cached_listing_is_not_shared_with_user_without_search_permission() {
         (bench, entries)
     };
     let (bench, direct) = list("alone", bench, user(1000)).await;
-    bench.cached.invalidate_metadata();
+    crate::whole_tree(&bench.cached, &bench.root).evict(&Default::default()).await;
     let (bench, root) = list("root", bench, superuser()).await;
     let (_, after) = list("after root", bench, user(1000)).await;
     assert_eq!(root, [r#"Ok("told")"#]);
