@@ -131,6 +131,7 @@ fn measure_jobs(options: &Options) -> Result<Part> {
         setup.nfs3_client = options.nfs3_client || route.is_knfsd();
         for delay_ms in [0].into_iter().chain(options.delays.iter().copied()) {
             lab.link.shape_replies(Duration::from_millis(delay_ms), if delay_ms == 0 { 0 } else { LINK_RATE });
+            lab.link.count_round_trips_of(Duration::from_millis(delay_ms));
             let mut cache = lab.start(route, &setup)?;
             if options.full && route.is_forebay() {
                 lab.fill(&cache, FULL_STORE_BYTES)?;

@@ -71,6 +71,15 @@ pub(super) fn part(all: &[Sample], options: &Options) -> Result<Part> {
             Some(format!("{:.0}", samples.waited(route, pass, job, delay)?))
         }));
         part.tables.push(table(
+            format!("Round trips on the link at {delay} ms, guesses included"),
+            &|route, pass, job| {
+                Some(format!(
+                    "{:.0}",
+                    samples.get(route, pass, job, delay)?.traffic.waited.as_secs_f64() * 1e3 / delay as f64
+                ))
+            },
+        ));
+        part.tables.push(table(
             format!("At the source, at {delay} ms: calls / operations / MB"),
             &|route, pass, job| {
                 let traffic = samples.get(route, pass, job, delay)?.traffic;

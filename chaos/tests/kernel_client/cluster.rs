@@ -44,7 +44,7 @@ fn delegation_recall_reaches_client_through_any_relaying_node() -> Result<()> {
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o777)?;
     for round in 1..=2 {
-        fs::write(data.join(format!("file{round}")), "before\n")?;
+        forebay_fixtures::write_old(data.join(format!("file{round}")), "before\n")?;
     }
     let mut server = Server::start_in_cluster(&net, export_with_local_locks(&data), 60, Behind::Forebay, 0)?;
     let switch = net.link_to(server.nfs_address_of(0))?;
@@ -80,7 +80,7 @@ fn delegation_recall_reaches_idle_client_after_its_migration() -> Result<()> {
     let net = Net::create()?;
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o777)?;
-    fs::write(data.join("file"), "before\n")?;
+    forebay_fixtures::write_old(data.join("file"), "before\n")?;
     let mut server = Server::start_in_cluster(&net, export_with_local_locks(&data), 300, Behind::Forebay, 0)?;
     let balancer = net.link_to(server.nfs_address_of(0))?;
     let boot = |role: &str, port: u16| {

@@ -134,6 +134,9 @@ async fn creation_reply(
 ) -> Outcome<Created, WccData> {
     let change = directory.wcc(cx, created.ok()).await;
     created.map_err(|status| failed(status, change))?;
+    if let Node::File(directory) = &directory.node {
+        ops::visits::on_create_in(cx, directory);
+    }
     let node = cx.current().map_err(|status| failed(status, change))?;
     // If either is missing, the client sends a LOOKUP.
     let (file, attributes) = (handle(cx, node).await.ok(), attributes_of(cx, node).await.ok());

@@ -142,7 +142,7 @@ pub async fn wcc(cx: &Context<'_>, node: &Node) -> WccData {
 
 /// A directory that is about to be mutated.
 pub(super) struct Before {
-    node: Node,
+    pub(super) node: Node,
     attributes: Option<FileAttributes>,
 }
 

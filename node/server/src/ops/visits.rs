@@ -30,6 +30,13 @@ pub(super) fn on_open(cx: &Context<'_>, node: &ExportObject, is_first: impl FnOn
     }
 }
 
+/// Records that a creation has brought its directory's attributes. An NFSv3 client reads the default ACL before the next one.
+pub(crate) fn on_create_in(cx: &Context<'_>, dir: &ExportObject) {
+    if let Some(key) = key(cx, dir) {
+        cx.server.visits.answer(key, Instant::now());
+    }
+}
+
 /// A pNFS data server sees no opens, and takes a client's first READ for one.
 pub(crate) fn on_read_by_layout(cx: &Context<'_>, node: &ExportObject) {
     if let Some(key) = key(cx, node) {

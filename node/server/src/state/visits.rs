@@ -113,6 +113,13 @@ impl Visits {
         });
     }
 
+    /// Records that a call which is no open has got the source's attributes. A listing cannot build on it.
+    pub(crate) fn answer(&self, key: Key, now: Instant) {
+        self.with(key, |visit| {
+            visit.get_or_insert_with(|| Visit { is_listed: true, ..Visit::unknown(now, now) }).answered = now
+        });
+    }
+
     /// Takes a call that `began` then for an open, unless the client has a visit.
     pub(crate) fn begin_if_unknown(&self, key: Key, began: Instant) {
         self.with(key, |visit| {

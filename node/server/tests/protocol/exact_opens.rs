@@ -140,6 +140,33 @@ impl Site {
 }
 
 #[apply(in_virtual_time)]
+async fn next_open_of_a_young_file_sees_a_mapped_write() {
+    for is_nfs3 in [false, true] {
+        let site = Site::of_zeros(Consistency::CloseToOpen).await;
+        site.lab.files().write_at("dir/file", 0, &[1]);
+        sleep(Duration::from_secs(3)).await;
+        for value in 2..5 {
+            site.lab.files().write_mapped("dir/file", 0, &[value; 100]);
+            let open = site.opened(is_nfs3).await;
+            assert_eq!(site.byte(open, value.into()).await, value, "NFSv3: {is_nfs3}");
+            assert_eq!(site.cost(site.byte(open, 50 + u64::from(value))).await, (0, 0), "the open's data is cached");
+        }
+    }
+}
+
+#[apply(in_virtual_time)]
+async fn nfs3_creation_is_a_check_of_its_directory_for_a_moment() {
+    let site = Site::start(Consistency::CloseToOpen).await;
+    let access = || site.three.call::<nfs3::Access>(nfs3::AccessArgs { file: site.dir.1.clone(), access: 1 });
+    access().await.unwrap();
+    sleep(Duration::from_millis(300)).await;
+    site.three.create(&site.dir.1, "new").await;
+    assert_eq!(site.cost(access()).await, (0, 0));
+    sleep(Duration::from_millis(300)).await;
+    assert_eq!(site.cost(access()).await, (1, 1));
+}
+
+#[apply(in_virtual_time)]
 async fn open_sees_a_change_at_once_unless_the_policy_allows_a_second() {
     for (consistency, expected) in [(Consistency::CloseToOpen, 7), (Consistency::OneSecond, 3)] {
         for how in OPENINGS {
