@@ -128,7 +128,8 @@ async fn run(options: &Options, home: &Path) -> (Vec<Violation>, String, Duratio
     filer.start().await;
     let site = if options.remote_site { remote_site::OPTIONS } else { "" };
     let (export, (serving, balancer, writers)) = (source.export() + site + filer.plants.options(), Default::default());
-    let world = Arc::new(World { network, trace: trace.clone(), serving, files, filer, balancer, writers });
+    let dates_back = !options.seed.is_multiple_of(2);
+    let world = Arc::new(World { network, trace: trace.clone(), serving, files, dates_back, filer, balancer, writers });
     let clients = Clients::new(&world, &history, &liveness, options.direct);
     let kind = options.fleet.or(options.remote_site.then_some(Kind::Persistent));
     let fleet = Fleet::new(home, (world, &export), kind, random.fork());
@@ -153,7 +154,8 @@ async fn run_faults(
     // They are drawn first, so that a seed keeps its faults when the product changes.
     let faults: Vec<_> = (0..options.rounds).map(|_| (kinds[random.usize(..kinds.len())], random.fork())).collect();
     let chosen: Vec<_> = faults.iter().map(|(fault, _)| *fault).collect();
-    let publishing = tokio::spawn(source::publish(fleet.files.clone(), history.clone(), random.fork()));
+    let publishing =
+        tokio::spawn(source::publish((fleet.files.clone(), fleet.dates_back), history.clone(), random.fork()));
     let _publishing = AbortOnDropHandle::new(publishing);
     clients.start(&mut random);
     let schedule = async {

@@ -33,6 +33,8 @@ pub(crate) struct World {
     pub(crate) trace: Arc<Trace>,
     pub(crate) serving: watch::Sender<Serving>,
     pub(crate) files: Files,
+    /// What is written at the filer gets an old mtime, as from `rsync -t`. Otherwise it is young, and nodes hardly cache it.
+    pub(crate) dates_back: bool,
     pub(crate) filer: Arc<Filer>,
     /// The parent of the tokens that reset the clients' connections.
     pub(crate) balancer: Mutex<CancellationToken>,

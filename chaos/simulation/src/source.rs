@@ -51,6 +51,11 @@ pub(crate) fn value_of(bytes: &[u8]) -> u64 {
     bytes.try_into().map_or(0, u64::from_be_bytes)
 }
 
+pub(crate) fn date_back(files: &Files, path: &str) {
+    let modified = files.stat(path).modified;
+    files.set_modified(path, forebay_vfs::Time { seconds: modified.seconds - 100, ..modified });
+}
+
 pub(crate) fn create(history: &History) -> Files {
     let files = Files::default();
     files.create("created", Content::EMPTY_DIRECTORY);
@@ -63,6 +68,7 @@ pub(crate) fn create(history: &History) -> Files {
         let (path, value) = (format!("data/{file}"), history.unique_value());
         files.put(&path, "");
         files.write_at(&path, offset(file), &value.to_be_bytes());
+        date_back(&files, &path);
         history.acknowledge(history.begin_write(Register::Data(file), value));
         files.put(&format!("published/{file}"), history.publish(file).to_be_bytes());
     }
@@ -79,7 +85,7 @@ pub(crate) fn is_replaced(file: usize) -> bool {
     file.is_multiple_of(3)
 }
 
-pub(crate) async fn publish(files: Files, history: Arc<History>, mut random: Rng) {
+pub(crate) async fn publish((files, dates_back): (Files, bool), history: Arc<History>, mut random: Rng) {
     loop {
         tokio::time::sleep(Duration::from_millis(random.u64(..1_500))).await;
         let file = random.usize(..FILES);
@@ -89,6 +95,9 @@ pub(crate) async fn publish(files: Files, history: Arc<History>, mut random: Rng
             files.rename("published/new", &path);
         } else {
             files.write_at(&path, 0, &value);
+            if dates_back {
+                date_back(&files, &path);
+            }
         }
     }
 }

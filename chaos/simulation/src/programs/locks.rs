@@ -85,6 +85,9 @@ async fn increment(client: &Client, (path, counter): (&str, &'static str), waits
                 mount.write(&counted, 0, value + 1).await.map(|()| value)
             };
             let written = written.await;
+            if client.is_workstation() && client.world.dates_back {
+                crate::source::date_back(&client.world.files, counter);
+            }
             let is_excused = counter != FENCED && held.may_be_lost();
             history.incremented(counter, Increment { read: written.ok(), during: began..history.now(), is_excused });
             held.release(written.map(drop)).await
