@@ -4,11 +4,13 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use forebay_vfs::{
-    Credentials, FileKind, SourceError,
+    Credentials, FileAttributes, FileKind, SourceError,
+    acl::Acl,
     remote::{DirectoryChange, OpenPin},
+    volume::Use,
 };
 
-use crate::{CachedFile, CachedSource, SILLY_RENAME_PREFIX, for_client, unlinking::Named};
+use crate::{CachedFile, CachedSource, SILLY_RENAME_PREFIX, context::Fact, facts::Value, for_client, unlinking::Named};
 
 /// How often the removal of a silly-rename name is retried, which takes about an hour in all.
 const SILLY_REMOVE_RETRIES: u32 = 120;
@@ -75,7 +77,7 @@ impl CachedSource {
     }
 
     /// The export's root, if a silly-renamed file may move there, where it does not block the removal of its directory.
-    /// That requires that every user who can reach the root can also reach `dir`, and that the user may remove the file
+    /// That requires that every user can find the file in `dir` too, and that the user may remove the file
     /// from the root later.
     pub(crate) async fn silly_rename_dir(
         &self,
@@ -86,17 +88,19 @@ impl CachedSource {
         const DEPTH_MAX: usize = 64;
         const STICKY: u32 = 0o1000;
         let root = self.attributes.known_root().filter(|root| !Arc::ptr_eq(root, dir) && root.fsid() == dir.fsid())?;
-        let (mode, owner) = {
-            let state = root.state();
-            (state.attributes.mode, state.attributes.uid)
-        };
+        let FileAttributes { mode, uid: owner, .. } = root.state().attributes;
         let owns = |uid| user.uid == 0 || user.uid == uid;
         if mode & STICKY != 0 && !owns(owner) && !owns(file?.state().attributes.uid) {
             return None;
         }
         let mut ancestor = dir.clone();
         for _ in 0..DEPTH_MAX {
-            if ancestor.state().attributes.mode & 0o001 == 0 {
+            let is_open = |acl| match acl {
+                Ok(Value::Acl(Acl::Posix(acls))) => acls.access.users.is_empty() && acls.access.groups.is_empty(),
+                acl => acl == Err(SourceError::UNSUPPORTED),
+            };
+            let mode = ancestor.state().attributes.mode;
+            if mode & 0o555 != 0o555 || !is_open(self.fact(user, &ancestor, Fact::Acl, Use::Attributes.now()).await) {
                 return None;
             }
             match self.parent(user, &ancestor).await.ok()? {
@@ -108,9 +112,7 @@ impl CachedSource {
     }
 
     pub(crate) fn silly_name(&self) -> Bytes {
-        let mut name = SILLY_RENAME_PREFIX.to_vec();
-        name.extend_from_slice(uuid::Uuid::new_v4().simple().to_string().as_bytes());
-        name.into()
+        [SILLY_RENAME_PREFIX, uuid::Uuid::new_v4().simple().to_string().as_bytes()].concat().into()
     }
 
     pub(crate) fn silly_guard(self: &Arc<Self>, dir: &Arc<CachedFile>, name: Bytes, user: &Credentials) -> SillyRename {

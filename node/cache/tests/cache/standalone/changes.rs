@@ -165,7 +165,9 @@ async fn removed_open_file_is_silly_renamed() {
 /// would expose a file that only its directory protects.
 #[apply(in_virtual_time)]
 async fn silly_rename_does_not_widen_access_to_file() {
-    for (mode, sticky, is_in_root) in [(0o755, 0, true), (0o700, 0, false), (0o755, 0o1000, false)] {
+    for (mode, sticky, is_in_root) in
+        [(0o755, 0, true), (0o700, 0, false), (0o705, 0, false), (0o711, 0, false), (0o755, 0o1000, false)]
+    {
         let bench = Bench::new(Consistency::CloseToOpen).await;
         bench.files.put("d/e/f", "x");
         bench.files.chown("d", 1000);
