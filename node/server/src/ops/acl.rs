@@ -101,8 +101,28 @@ pub(crate) async fn update_posix(
             if translate::have_same_effect(&acls, &displayed, is_directory(node)) && may_set(cx, node).await? {
                 return node.export.writable();
             }
-            Acl::Nfs4(translate::to_stored_nfs4(&acls, &current, is_directory(node)).ok_or(Status::Perm)?)
+            let acl = Acl::Nfs4(translate::to_stored_nfs4(&acls, &current, is_directory(node)).ok_or(Status::Perm)?);
+            if displayed.default.is_some() && acls.default.is_none() {
+                return remove_default(cx, node, &acl).await;
+            }
+            acl
         }
     };
     store(cx, node, &acl).await
+}
+
+/// Stores an NFSv4 ACL that has no inheritable entries. Linux's server accepts it, and keeps the default ACL.
+async fn remove_default(cx: &Context<'_>, node: &ExportObject, acl: &Acl) -> Result<(), Status> {
+    store(cx, node, acl).await?;
+    match node.volume().acl(&cx.credentials(node), &node.file, Use::Exact.now()).await? {
+        Acl::Nfs4(entries) if translate::to_displayed_posix(&entries, true).default.is_some() => {
+            tracing::warn!(
+                export = node.export.name,
+                "the source cannot remove a default ACL over NFSv4; run `setfacl -k` at the file server, or use an nfs3:// source"
+            );
+            // `setfacl` ignores NOTSUPP here.
+            Err(Status::Perm)
+        }
+        _ => Ok(()),
+    }
 }
