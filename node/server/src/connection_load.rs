@@ -45,6 +45,8 @@ pub(crate) struct ConnectionLoad {
     /// The client has closed the connection, or it has failed.
     is_closed: AtomicBool,
     lock_calls: AtomicU64,
+    /// When its first REMOVE or RENAME began.
+    first_unlink: OnceLock<std::time::Instant>,
     /// See [`crate::state::callers::Callers::record`].
     last_caller: AtomicU64,
     /// The counters of the first client address that has used the connection. A peer relays the calls of many.
@@ -223,5 +225,10 @@ impl<'a> Admission<'a> {
     /// Set once the NFSv3 client's mutations of the export from earlier connections have ended.
     pub(crate) fn earlier_mutations_settled(&self, export: &Export) -> Arc<OnceCell<()>> {
         self.load.settled.lock().entry(export.id()).or_default().clone()
+    }
+
+    /// Whether a REMOVE or RENAME has come together with the connection's first, as retransmissions do.
+    pub(crate) fn is_among_first_unlinks(&self, began: std::time::Instant) -> bool {
+        began < *self.load.first_unlink.get_or_init(|| began) + std::time::Duration::from_secs(1)
     }
 }

@@ -451,13 +451,17 @@ async fn nfs3_mutations_retransmitted_after_failover_return_original_result() {
     let failures = [Status3::NoEnt, Status3::NoEnt, Status3::Exist];
     assert_eq!(change(&other, 800).await, failures);
     farm.kill(0);
+    // Other files take both names.
+    let reused = ["removed", "file"].map(|name| farm.home.path().join("tree").join(name));
+    reused.iter().for_each(|path| std::fs::write(path, "new").unwrap());
     let again = Client::connect(farm.nfs(2), credential(0)).await;
     let began = Instant::now();
     while again.call::<GetAttr>(root.clone()).await.is_err() || change(&again, 700).await.contains(&Status3::Jukebox) {
         assert!(began.elapsed() < HANG_TIMEOUT);
     }
     assert_eq!(change(&again, 700).await, [Status3::Ok; 3]);
-    assert_eq!(change(&again, 900).await, failures);
+    assert!(reused.iter().all(|path| path.exists()), "a retry leaves them alone");
+    assert_eq!(change(&again, 900).await, [Status3::Ok, Status3::Ok, Status3::Exist]);
 }
 
 /// A node that was frozen for longer than a client lease sees the client as expired when it resumes. The client has

@@ -31,12 +31,14 @@ use forebay_proto::nfs4::ClientId;
 use forebay_telemetry::panics::permanent;
 use futures_util::{
     FutureExt as _, StreamExt as _,
-    future::{BoxFuture, Shared},
+    future::{BoxFuture, OptionFuture, Shared},
     stream::FuturesUnordered,
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
+
+use crate::state::refused_unlinks::RefusedUnlinks;
 
 /// The client ID for all NFSv3 clients. Their calls differ by machine name and transaction ID.
 pub(crate) const WITHOUT_SESSION: ClientId = ClientId(u64::MAX);
@@ -53,14 +55,15 @@ const QUERY_RETRY: Duration = Duration::from_millis(100);
 const PRUNE_INTERVAL: Duration = Duration::from_secs(1);
 const PRUNE_BATCH: usize = 1024;
 /// Maximum number of records in flight. Beyond it the witness is overloaded, and calls proceed without a record.
-const IN_FLIGHT_MAX: usize = 512;
+const IN_FLIGHT_MAX: usize = 1536;
 
 /// A record that was sent to a witness.
 #[derive(Debug)]
 pub(crate) struct Record {
     witness: NodeId,
     call: Call,
-    sent: Shared<BoxFuture<'static, ()>>,
+    /// Whether the witness has confirmed it.
+    sent: Shared<BoxFuture<'static, bool>>,
 }
 
 impl Record {
@@ -207,6 +210,7 @@ pub(crate) struct ReplayWitness {
     own: Mutex<OwnCalls>,
     /// Other nodes' records that have turned a retry into a success here.
     used: Mutex<CallLog>,
+    pub(crate) refused: Mutex<RefusedUnlinks>,
     in_flight: Arc<Semaphore>,
 }
 
@@ -227,6 +231,7 @@ impl ReplayWitness {
             witnessed: Mutex::default(),
             own: Mutex::default(),
             used: Mutex::default(),
+            refused: Mutex::default(),
             in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
         });
         node.register_service(this.clone());
@@ -236,17 +241,18 @@ impl ReplayWitness {
 
     /// Records at the witness, in the background, that a non-idempotent call begins.
     ///
-    /// `None`: there is no witness, or it is overloaded.
-    pub(crate) fn record(&self, client: ClientId, digest: u64) -> Option<Record> {
-        let (witness, permit) = (self.witness()?, self.in_flight.clone().try_acquire_owned().ok()?);
+    /// `None`: there is no witness, or it is overloaded. With `after`, the witness gets the record only once it has that one.
+    pub(crate) fn record(&self, client: ClientId, digest: u64, after: Option<&Record>) -> Option<Record> {
+        let witness = after.map(|it| it.witness).or_else(|| self.witness())?;
+        let (permit, earlier) = (self.in_flight.clone().try_acquire_owned().ok()?, after.map(|it| it.sent.clone()));
         let call = Call { client: client.0, digest };
         let (message, control) = (Message::Record { call, epoch: self.epoch }, self.control.clone());
         let sent = tokio::spawn(async move {
             // Without the record, a retry gets the source's error.
-            let _ = rpc::deliver(&*control, witness, &message).await;
-            drop(permit);
+            let _permit = permit;
+            OptionFuture::from(earlier).await != Some(false) && rpc::deliver(&*control, witness, &message).await.is_ok()
         });
-        Some(Record { witness, call, sent: sent.map(drop).boxed().shared() })
+        Some(Record { witness, call, sent: sent.map(|is_sent| is_sent.unwrap_or(false)).boxed().shared() })
     }
 
     /// Removes the record of a call that the source has refused. `false`: the witness did not confirm it.
@@ -288,27 +294,36 @@ impl ReplayWitness {
 
     /// Whether another process has recorded the call, at this node or any other.
     pub async fn was_recorded(&self, client: ClientId, digest: u64) -> bool {
-        let call = Call { client: client.0, digest };
-        if self.witnessed.lock().contains(call, self.epoch, Instant::now()) {
-            return true;
-        }
-        // Ask all nodes, because the membership may have changed since the witness was chosen.
-        let message = Message::Query { call, epoch: self.epoch };
-        let others = self.metadata.read(|state| PeerSet::Live.ids(state, self.me));
-        let replies: FuturesUnordered<_> = others.into_iter().map(|node| self.ask(node, &message)).collect();
-        replies.any(std::future::ready).await
+        self.find(client, digest).await.is_some()
     }
 
-    /// Repeats a query while a node that has a lease does not answer, for up to [`QUERY_WAIT`].
-    async fn ask(&self, node: NodeId, query: &Message) -> bool {
-        let began = Instant::now();
+    /// The node at which another process has recorded the call.
+    pub(crate) async fn find(&self, client: ClientId, digest: u64) -> Option<NodeId> {
+        // Ask all nodes, because the membership may have changed since the witness was chosen.
+        let others = self.metadata.read(|state| PeerSet::Live.ids(state, self.me));
+        let ask = |node| async move { (self.ask(node, client, digest).await == Some(true)).then_some(node) };
+        if let Some(me) = ask(self.me).await {
+            return Some(me);
+        }
+        let replies: FuturesUnordered<_> = others.into_iter().map(ask).collect();
+        replies.filter_map(std::future::ready).next().await
+    }
+
+    /// Whether a node has another process's record; `None` if it does not say. The query is repeated while that node has a
+    /// lease, for up to [`QUERY_WAIT`].
+    pub(crate) async fn ask(&self, node: NodeId, client: ClientId, digest: u64) -> Option<bool> {
+        let (call, began) = (Call { client: client.0, digest }, Instant::now());
+        if node == self.me {
+            return Some(self.witnessed.lock().contains(call, self.epoch, began));
+        }
+        let query = Message::Query { call, epoch: self.epoch };
         let is_active = |state: &State| state.nodes.node(node).is_some_and(|it| PeerSet::Active.includes(it.state));
         loop {
-            match rpc::call(&*self.control, node, query).await {
+            match rpc::call(&*self.control, node, &query).await {
                 Err(CallError::Unknown(_)) if began.elapsed() < QUERY_WAIT && self.metadata.read(is_active) => {
                     tokio::time::sleep(QUERY_RETRY).await;
                 }
-                reply => return reply == Ok(true),
+                reply => return reply.ok(),
             }
         }
     }

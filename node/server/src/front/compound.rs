@@ -6,6 +6,15 @@
 use std::{future::ready, sync::Arc};
 
 use forebay_pages::{Charge, Piped};
+use forebay_proto::nfs4::{
+    Component,
+    ops::{
+        create::CreateArgs,
+        link::LinkArgs,
+        lookup::LookupArgs,
+        open::{OpenArgs, OpenClaim},
+    },
+};
 use forebay_proto::{
     nfs4::{
         Attr, Bitmap, CompoundHeader, Op, OpNumber, OpReply, PROC_COMPOUND, PROC_NULL, PROGRAM, Status, VERSION,
@@ -34,7 +43,7 @@ use crate::{
     nfs3,
     ops::{Context, OutOfLine, Peer, getattr, layouts, readdir},
     server::Server,
-    state::clients::ClientShared,
+    state::{clients::ClientShared, sessions::Transmission},
     traffic::Usage,
 };
 
@@ -163,9 +172,25 @@ fn matches_tls_identity(server: &Server, caller: &Caller, operations: &[u8]) -> 
     }
 }
 
-/// Whether one of the next `count` operations counts as a mutation for the connection's limits.
-fn has_mutation(mut operations: Reader, count: u32) -> bool {
-    (0..count).map_while(|_| Op::decode(&mut operations).ok()).any(|op| dispatch::waits_through_outages(&op))
+fn operations_in(mut reader: Reader, count: u32) -> impl Iterator<Item = Op> {
+    (0..count).map_while(move |_| Op::decode(&mut reader).ok())
+}
+
+fn has_mutation(operations: Reader, count: u32) -> bool {
+    operations_in(operations, count).any(|op| dispatch::waits_through_outages(&op))
+}
+
+/// The name that an operation takes away, and any other that it uses.
+fn names_of(op: &Op) -> (Option<&Component>, Option<&Component>) {
+    match op {
+        Op::Remove(args) => (Some(&args.name), None),
+        Op::Rename(args) => (Some(&args.old_name), Some(&args.new_name)),
+        Op::Lookup(LookupArgs { name })
+        | Op::Link(LinkArgs { name })
+        | Op::Create(CreateArgs { name, .. })
+        | Op::Open(OpenArgs { claim: OpenClaim::Null(name), .. }) => (None, Some(name)),
+        _ => (None, None),
+    }
 }
 
 /// A COMPOUND reply under construction.
@@ -388,7 +413,7 @@ impl Execution<'_> {
         match op {
             Op::Sequence(args) => {
                 let start = sequence::begin(self.cx.server, &args, self.shape, self.digest()).await;
-                self.apply_sequence(start)
+                self.apply_sequence(&args, start)
             }
             op => {
                 let is_cached = self.slot.as_ref().is_none_or(SlotGuard::caches);
@@ -567,10 +592,15 @@ impl Execution<'_> {
     fn sequence_now(&mut self, args: &SequenceArgs) -> Option<Result<OpReply, Encoded>> {
         let now = self.cx.server.at(self.cx.began);
         let start = sequence::begin_now(self.cx.server, args, self.shape, self.digest(), now)?;
-        Some(self.apply_sequence(start))
+        Some(self.apply_sequence(args, start))
     }
 
-    fn apply_sequence(&mut self, start: Result<SequenceStart, Status>) -> Result<OpReply, Encoded> {
+    fn apply_sequence(
+        &mut self,
+        args: &SequenceArgs,
+        start: Result<SequenceStart, Status>,
+    ) -> Result<OpReply, Encoded> {
+        self.track_refused(args, &start);
         match start {
             Err(status) => Ok(OpReply::Sequence(Err(status))),
             Ok(SequenceStart::Replay(reply)) => Err(with_xid(&reply, &self.reply.writer)),
@@ -587,6 +617,33 @@ impl Execution<'_> {
                 self.slot = Some(slot);
                 Ok(OpReply::Sequence(Ok(reply)))
             }
+        }
+    }
+
+    /// Keeps the [refused unlinks](crate::state::refused_unlinks) of the COMPOUND's client up to date.
+    fn track_refused(&self, args: &SequenceArgs, start: &Result<SequenceStart, Status>) {
+        let Some(witness) = self.cx.server.replay_witness() else { return };
+        let now = self.cx.server.at(self.cx.began);
+        let operations = || operations_in(self.reader.clone(), self.shape.operations - 1);
+        match start {
+            Err(Status::BadSession) => {
+                let transmission = Transmission::new((&args.session, args.slot, args.sequence), self.digest());
+                if let Some(name) = operations().filter_map(|op| Some(names_of(&op).0?.as_bytes().clone())).last() {
+                    witness.refused.lock().insert(&args.session, (transmission, name), now);
+                }
+            }
+            Ok(SequenceStart::New(_, slot)) => {
+                let client = &slot.session.client;
+                if client.may_retransmit(now) && witness.refused.lock().has_any(client.id) {
+                    for op in operations() {
+                        names_of(&op)
+                            .1
+                            .into_iter()
+                            .for_each(|name| witness.refused.lock().forget_name(client.id, name));
+                    }
+                }
+            }
+            _ => {}
         }
     }
 

@@ -26,7 +26,7 @@ pub async fn run(cx: &mut Context<'_>, args: &CreateArgs) -> Result<CreateOk, St
         set.accessed = call.begin_creation().await.map(SetTime::To);
     }
     let created = match directory.make(cx.caller, name, &object, &set).await {
-        Err(Status::Exist) if call.has_created(cx, &directory, name).await => {
+        Err(Status::Exist) if call.has_created(cx, &directory, name).await? => {
             Ok((directory.lookup(cx.caller, name).await?, replayed_change_info(cx, &directory).await?))
         }
         created => created,

@@ -28,7 +28,7 @@ async fn find_or_create(cx: &Context<'_>, name: &[u8], how: &CreateHow) -> Resul
     // An exclusive creation is recognised by its verifier, and an unchecked one is idempotent.
     let mark = if matches!(how, CreateHow::Guarded(_)) { call.begin_creation().await } else { None };
     let found = match open::create(cx, name, how, mark).await {
-        Err(Status::Exist) if mark.is_some() && call.has_created(cx, directory, name).await => {
+        Err(Status::Exist) if mark.is_some() && call.has_created(cx, directory, name).await? => {
             open::by_name(cx, name, open::Access::Write).await
         }
         created => created,

@@ -24,7 +24,7 @@ pub async fn run(cx: &Context<'_>, args: &LinkArgs) -> Result<ChangeInfo, Status
     let _guards = (break_delegation::begin(cx, directory).await?, break_delegation::begin(cx, node).await?);
     call.begin(Evidence::Object(node.key())).await;
     let linked = match directory.link(cx.caller, &node.file, name).await {
-        Err(Status::Exist) if call.has_named(cx, directory, name).await => replayed_change_info(cx, directory).await,
+        Err(Status::Exist) if call.has_named(cx, directory, name).await? => replayed_change_info(cx, directory).await,
         linked => linked,
     };
     let change = call.finish(cx, linked).await?;

@@ -55,18 +55,18 @@ async fn attempt(
     }
     let _guard = break_delegation::begin_if_any(cx, victim.as_ref()).await?;
     let mut call = NonIdempotentCall::new(cx, OpNumber::Remove, &[(directory, name)]);
-    if victim.is_some() {
-        call.begin(Evidence::Absence).await;
-    }
+    let key = victim.as_ref().map(ExportObject::key);
+    let is_due = call.begin_unlink(cx, (key, basis), key.map(|_| Evidence::Absence)).await?;
     let unlinked = Target::name(directory.key(), name);
-    let removed = match entry.remove(cx.caller, |key| open_pin::needs_pin(cx.server, key, unlinked)).await {
-        Err(Status::NoEnt) if call.was_done(cx, Evidence::Absence).await => {
+    let needs_pin = |key| open_pin::needs_pin(cx.server, key, unlinked);
+    let removed = match if is_due { entry.remove(cx.caller, needs_pin).await } else { Err(Status::NoEnt) } {
+        Err(Status::NoEnt) if call.was_done(cx, Evidence::Absence).await || !is_due => {
             Ok((replayed_change_info(cx, directory).await?, None))
         }
         removed => removed,
     };
     let (change, pin) = call.finish(cx, removed).await?;
-    handle_collector::on_unlinked(&cx.server.namespace, directory, victim.as_ref());
+    handle_collector::on_unlinked(&cx.server.namespace, directory, victim.as_ref().filter(|_| is_due));
     open_pin::attach(cx.server, pin, Some(unlinked));
     Ok(change)
 }

@@ -49,19 +49,19 @@ async fn attempt(
         break_delegation::begin_if_any(cx, victim.as_ref()).await?,
     );
     let mut call = NonIdempotentCall::new(cx, OpNumber::Rename, &[(source, old), (target, new)]);
-    if let Some(moved) = &moved {
-        call.begin(Evidence::Object(moved.key())).await;
-    }
+    let key = moved.as_ref().map(ExportObject::key);
+    let is_due = call.begin_unlink(cx, (key, basis), key.map(Evidence::Object)).await?;
     let unlinked = Target::name(target.key(), new);
-    let renamed = match from.rename(cx.caller, &to, |key| open_pin::needs_pin(cx.server, key, unlinked)).await {
-        Err(Status::NoEnt) if call.has_named(cx, target, new).await => {
+    let needs_pin = |key| open_pin::needs_pin(cx.server, key, unlinked);
+    let renamed = match if is_due { from.rename(cx.caller, &to, needs_pin).await } else { Err(Status::NoEnt) } {
+        Err(Status::NoEnt) if call.has_named(cx, target, new).await? => {
             Ok((replayed_change_info(cx, source).await?, replayed_change_info(cx, target).await?, None))
         }
         Err(Status::NotDir | Status::IsDir) => Err(Status::Exist),
         renamed => renamed,
     };
     let (source_change, target_change, pin) = call.finish(cx, renamed).await?;
-    handle_collector::on_unlinked(&cx.server.namespace, target, victim.as_ref());
+    handle_collector::on_unlinked(&cx.server.namespace, target, victim.as_ref().filter(|_| is_due));
     open_pin::attach(cx.server, pin, Some(unlinked));
     Ok(RenameOk { source: source_change, target: target_change })
 }

@@ -24,6 +24,7 @@ pub(crate) mod provisional_ctimes;
 pub(crate) mod recall;
 pub mod recovery;
 pub(crate) mod redirect_counts;
+pub(crate) mod refused_unlinks;
 pub(crate) mod released;
 pub(crate) mod reports;
 pub mod sessions;

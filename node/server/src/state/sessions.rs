@@ -63,6 +63,22 @@ struct Slot {
     reply: Option<Encoded>,
 }
 
+/// One sending of a COMPOUND.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Transmission {
+    /// A hash of the session, slot and sequence ID, which only a retransmission shares.
+    pub(crate) id: u64,
+    /// The digest of what follows SEQUENCE, which stays when the client repeats the call in a new session.
+    pub(crate) content: u64,
+}
+
+impl Transmission {
+    pub(crate) fn new((session, slot, sequence): (&SessionId, u32, u32), content: u64) -> Self {
+        let seed = u64::from(slot) << 32 | u64::from(sequence);
+        Self { id: xxhash_rust::xxh3::xxh3_64_with_seed(&session.0, seed), content }
+    }
+}
+
 /// A session: its fore channel's attributes and slots.
 #[derive(Debug)]
 pub struct Session {
@@ -217,6 +233,12 @@ impl Session {
             slot if slot.digest != digest => Err(Status::SeqFalseRetry),
             slot => slot.reply.clone().map(Sequenced::Replay).ok_or(Status::RetryUncachedRep),
         }
+    }
+
+    /// The call that a slot is in use for.
+    pub(crate) fn transmission(&self, slot: u32) -> Option<Transmission> {
+        let state = self.slots.get(slot as usize)?.lock();
+        Some(Transmission::new((&self.id, slot, state.sequence), state.digest))
     }
 
     /// Frees a slot, and caches `reply` if given.

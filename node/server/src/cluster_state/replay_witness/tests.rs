@@ -41,7 +41,7 @@ async fn after_two_calls() -> (Vec<Arc<ReplayWitness>>, Arc<Network>) {
         nodes.push(ReplayWitness::start(&ThisNode { me: node, epoch, plane, control, answerers }));
     }
     for client in [NFS4, WITHOUT_SESSION] {
-        nodes[0].record(client, 7).unwrap().delivered().await;
+        nodes[0].record(client, 7, None).unwrap().delivered().await;
         nodes[0].end_call(client, 7);
     }
     (nodes, network)

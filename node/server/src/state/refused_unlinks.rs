@@ -1,0 +1,86 @@
+//! The REMOVEs and RENAMEs that have come with a session that no longer exists. The module reads no clock.
+//!
+//! Their clients will repeat them in a new session, where nothing else tells a retry from the same call made again. A client
+//! that uses the name in another way has given the call up, as when its process was killed.
+
+use std::collections::HashMap;
+
+use bytes::Bytes;
+use forebay_proto::nfs4::{ClientId, SessionId};
+
+use super::{Now, sessions::Transmission};
+
+/// A client has at most one call on each slot, and few of them are of this kind.
+const PER_CLIENT_MAX: usize = 64;
+const CLIENTS_MAX: usize = 4_096;
+/// As long as the records that the calls refer to.
+const TTL_MS: u64 = 180_000;
+
+#[derive(Debug)]
+struct Refused {
+    transmission: Transmission,
+    name: Bytes,
+    at: Now,
+}
+
+/// By the lower half of the client ID, which a session ID contains.
+#[derive(Debug, Default)]
+pub(crate) struct RefusedUnlinks(HashMap<u32, Vec<Refused>>);
+
+impl RefusedUnlinks {
+    /// `name` is the one that the call takes away.
+    pub(crate) fn insert(&mut self, session: &SessionId, (transmission, name): (Transmission, Bytes), now: Now) {
+        self.0.retain(|_, calls| {
+            calls.retain(|call| now.since(call.at) < TTL_MS && call.transmission != transmission);
+            !calls.is_empty()
+        });
+        if self.0.len() < CLIENTS_MAX {
+            let calls = self.0.entry((u128::from_be_bytes(session.0) >> 64) as u32).or_default();
+            calls.extend((calls.len() < PER_CLIENT_MAX).then_some(Refused { transmission, name, at: now }));
+        }
+    }
+
+    pub(crate) fn has_any(&self, client: ClientId) -> bool {
+        self.0.get(&(client.0 as u32)).is_some_and(|calls| !calls.is_empty())
+    }
+
+    /// The ID under which a COMPOUND with this content was refused.
+    pub(crate) fn find(&self, client: ClientId, content: u64) -> Option<u64> {
+        let calls = self.0.get(&(client.0 as u32))?.iter();
+        calls.map(|call| call.transmission).rfind(|it| it.content == content).map(|it| it.id)
+    }
+
+    /// The call with this content has been answered in the new session.
+    pub(crate) fn forget(&mut self, client: ClientId, content: u64) {
+        self.retain(client, |call| call.transmission.content != content);
+    }
+
+    pub(crate) fn forget_name(&mut self, client: ClientId, name: &[u8]) {
+        self.retain(client, |call| call.name != name);
+    }
+
+    fn retain(&mut self, client: ClientId, keep: impl Fn(&Refused) -> bool) {
+        self.0.entry(client.0 as u32).and_modify(|calls| calls.retain(keep));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn call_is_found_by_its_client_until_it_is_answered_or_given_up() {
+        let (client, other) = (ClientId(9 << 32 | 5), ClientId(9 << 32 | 6));
+        let session = SessionId((3_u128 << 96 | 5 << 64 | 77).to_be_bytes());
+        let mut refused = RefusedUnlinks::default();
+        for (content, name) in [(1, "log"), (2, "lock"), (3, "job")] {
+            refused.insert(&session, (Transmission { id: 10 * content, content }, name.into()), Now(0));
+        }
+        assert_eq!([client, other].map(|it| refused.find(it, 1)), [Some(10), None]);
+        refused.forget(client, 1);
+        refused.forget_name(client, b"lock");
+        assert_eq!([1, 2, 3].map(|content| refused.find(client, content)), [None, None, Some(30)]);
+        refused.insert(&session, (Transmission { id: 40, content: 4 }, "late".into()), Now(TTL_MS));
+        assert_eq!([3, 4].map(|content| refused.find(client, content)), [None, Some(40)]);
+    }
+}
