@@ -6,15 +6,6 @@
 use std::{future::ready, sync::Arc};
 
 use forebay_pages::{Charge, Piped};
-use forebay_proto::nfs4::{
-    Component,
-    ops::{
-        create::CreateArgs,
-        link::LinkArgs,
-        lookup::LookupArgs,
-        open::{OpenArgs, OpenClaim},
-    },
-};
 use forebay_proto::{
     nfs4::{
         Attr, Bitmap, CompoundHeader, Op, OpNumber, OpReply, PROC_COMPOUND, PROC_NULL, PROGRAM, Status, VERSION,
@@ -43,7 +34,7 @@ use crate::{
     nfs3,
     ops::{Context, OutOfLine, Peer, getattr, layouts, readdir},
     server::Server,
-    state::{clients::ClientShared, sessions::Transmission},
+    state::{clients::ClientShared, refused_unlinks::names_in, sessions::Transmission},
     traffic::Usage,
 };
 
@@ -178,19 +169,6 @@ fn operations_in(mut reader: Reader, count: u32) -> impl Iterator<Item = Op> {
 
 fn has_mutation(operations: Reader, count: u32) -> bool {
     operations_in(operations, count).any(|op| dispatch::waits_through_outages(&op))
-}
-
-/// The name that an operation takes away, and any other that it uses.
-fn names_of(op: &Op) -> (Option<&Component>, Option<&Component>) {
-    match op {
-        Op::Remove(args) => (Some(&args.name), None),
-        Op::Rename(args) => (Some(&args.old_name), Some(&args.new_name)),
-        Op::Lookup(LookupArgs { name })
-        | Op::Link(LinkArgs { name })
-        | Op::Create(CreateArgs { name, .. })
-        | Op::Open(OpenArgs { claim: OpenClaim::Null(name), .. }) => (None, Some(name)),
-        _ => (None, None),
-    }
 }
 
 /// A COMPOUND reply under construction.
@@ -624,23 +602,19 @@ impl Execution<'_> {
     fn track_refused(&self, args: &SequenceArgs, start: &Result<SequenceStart, Status>) {
         let Some(witness) = self.cx.server.replay_witness() else { return };
         let now = self.cx.server.at(self.cx.began);
-        let operations = || operations_in(self.reader.clone(), self.shape.operations - 1);
+        let names = || names_in(operations_in(self.reader.clone(), self.shape.operations - 1));
         match start {
             Err(Status::BadSession) => {
-                let transmission = Transmission::new((&args.session, args.slot, args.sequence), self.digest());
-                if let Some(name) = operations().filter_map(|op| Some(names_of(&op).0?.as_bytes().clone())).last() {
+                if let (Some(name), _) = names() {
+                    let transmission = Transmission::new((&args.session, args.slot, args.sequence), self.digest());
                     witness.refused.lock().insert(&args.session, (transmission, name), now);
                 }
             }
             Ok(SequenceStart::New(_, slot)) => {
                 let client = &slot.session.client;
                 if client.may_retransmit(now) && witness.refused.lock().has_any(client.id) {
-                    for op in operations() {
-                        names_of(&op)
-                            .1
-                            .into_iter()
-                            .for_each(|name| witness.refused.lock().forget_name(client.id, name));
-                    }
+                    let (_, used) = names();
+                    witness.refused.lock().forget_names(client.id, &used);
                 }
             }
             _ => {}

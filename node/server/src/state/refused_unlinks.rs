@@ -5,8 +5,11 @@
 
 use std::collections::HashMap;
 
-use bytes::Bytes;
-use forebay_proto::nfs4::{ClientId, SessionId};
+use forebay_proto::nfs4::{
+    ClientId, Op, SessionId,
+    ops::open::{OpenArgs, OpenClaim},
+};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{Now, sessions::Transmission};
 
@@ -16,10 +19,35 @@ const CLIENTS_MAX: usize = 4_096;
 /// As long as the records that the calls refer to.
 const TTL_MS: u64 = 180_000;
 
+/// A hash of a directory's filehandle and a name in it.
+type Name = u64;
+
+/// The name that a COMPOUND takes away, and the others that it uses.
+pub(crate) fn names_in(operations: impl Iterator<Item = Op>) -> (Option<Name>, Vec<Name>) {
+    let (mut current, mut saved, mut unlinked, mut used) = (0, 0, None, Vec::new());
+    for op in operations {
+        match op {
+            Op::PutFh(args) => current = xxh3_64(&args.handle),
+            Op::SaveFh(()) => saved = current,
+            Op::Remove(args) => unlinked = Some(xxh3_64_with_seed(&args.name, current)),
+            Op::Rename(args) => {
+                unlinked = Some(xxh3_64_with_seed(&args.old_name, saved));
+                used.push(xxh3_64_with_seed(&args.new_name, current));
+            }
+            Op::Link(args) => used.push(xxh3_64_with_seed(&args.name, current)),
+            Op::Lookup(args) => used.push(xxh3_64_with_seed(&args.name, current)),
+            Op::Create(args) => used.push(xxh3_64_with_seed(&args.name, current)),
+            Op::Open(OpenArgs { claim: OpenClaim::Null(name), .. }) => used.push(xxh3_64_with_seed(&name, current)),
+            _ => {}
+        }
+    }
+    (unlinked, used)
+}
+
 #[derive(Debug)]
 struct Refused {
     transmission: Transmission,
-    name: Bytes,
+    name: Name,
     at: Now,
 }
 
@@ -29,7 +57,7 @@ pub(crate) struct RefusedUnlinks(HashMap<u32, Vec<Refused>>);
 
 impl RefusedUnlinks {
     /// `name` is the one that the call takes away.
-    pub(crate) fn insert(&mut self, session: &SessionId, (transmission, name): (Transmission, Bytes), now: Now) {
+    pub(crate) fn insert(&mut self, session: &SessionId, (transmission, name): (Transmission, Name), now: Now) {
         self.0.retain(|_, calls| {
             calls.retain(|call| now.since(call.at) < TTL_MS && call.transmission != transmission);
             !calls.is_empty()
@@ -55,8 +83,8 @@ impl RefusedUnlinks {
         self.retain(client, |call| call.transmission.content != content);
     }
 
-    pub(crate) fn forget_name(&mut self, client: ClientId, name: &[u8]) {
-        self.retain(client, |call| call.name != name);
+    pub(crate) fn forget_names(&mut self, client: ClientId, used: &[Name]) {
+        self.retain(client, |call| !used.contains(&call.name));
     }
 
     fn retain(&mut self, client: ClientId, keep: impl Fn(&Refused) -> bool) {
@@ -73,14 +101,14 @@ mod tests {
         let (client, other) = (ClientId(9 << 32 | 5), ClientId(9 << 32 | 6));
         let session = SessionId((3_u128 << 96 | 5 << 64 | 77).to_be_bytes());
         let mut refused = RefusedUnlinks::default();
-        for (content, name) in [(1, "log"), (2, "lock"), (3, "job")] {
-            refused.insert(&session, (Transmission { id: 10 * content, content }, name.into()), Now(0));
+        for content in 1..=3 {
+            refused.insert(&session, (Transmission { id: 10 * content, content }, 100 + content), Now(0));
         }
         assert_eq!([client, other].map(|it| refused.find(it, 1)), [Some(10), None]);
         refused.forget(client, 1);
-        refused.forget_name(client, b"lock");
+        refused.forget_names(client, &[102]);
         assert_eq!([1, 2, 3].map(|content| refused.find(client, content)), [None, None, Some(30)]);
-        refused.insert(&session, (Transmission { id: 40, content: 4 }, "late".into()), Now(TTL_MS));
+        refused.insert(&session, (Transmission { id: 40, content: 4 }, 104), Now(TTL_MS));
         assert_eq!([3, 4].map(|content| refused.find(client, content)), [None, Some(40)]);
     }
 }
