@@ -474,13 +474,15 @@ async fn file_counts_as_pinned_only_with_its_data_on_the_device() {
     let totals = node.totals("pin", json!({ "paths": ["/data/new"] })).await;
     assert_eq!((totals.pinned_files, pinned_mib()), (2, 4), "{totals:?}");
 
-    // With timestamps in the future, no version becomes stable.
-    node.upstream().stopped_clock.store(true, Ordering::Relaxed);
-    node.put("future/small", pattern(2, MIB));
-    node.put("future/large", pattern(3, 3 * MIB));
+    // A ctime that is a little ahead of this node's clock looks like a change that has just been made.
+    node.put("ahead", pattern(2, MIB));
     node.totals("evict", json!({ "paths": ["/data"] })).await;
-    let (_, report) = node.lines("pin", json!({ "paths": ["/data/future"] })).await;
-    assert_eq!((report.totals.pinned_files, report.totals.failed, pinned_mib()), (0, 2, 0), "{report:?}");
+    let (file, _) = node.cached().resolve_path(&superuser(), b"ahead").await.unwrap();
+    let mut attributes = file.state().attributes.clone();
+    (attributes.changed.seconds, attributes.change) = (attributes.changed.seconds + 55, 1);
+    *node.upstream().lagging.lock().unwrap() = Some(attributes);
+    let (_, report) = node.lines("pin", json!({ "paths": ["/data/ahead"] })).await;
+    assert_eq!((report.totals.pinned_files, report.totals.failed, pinned_mib()), (0, 1, 0), "{report:?}");
     assert!(report.failures.iter().all(|failure| failure.reason.contains("clock")), "{report:?}");
 }
 
@@ -591,7 +593,7 @@ async fn warm_waits_out_source_outage() {
 async fn exhausted_budget_delays_warm_without_failures() {
     let home = tempfile::tempdir().unwrap();
     for number in 0..30 {
-        std::fs::write(home.path().join(format!("f{number}")), pattern(number, MIB)).unwrap();
+        forebay_fixtures::write_old(home.path().join(format!("f{number}")), pattern(number, MIB)).unwrap();
     }
     tokio::time::sleep(Duration::from_millis(2100)).await;
     let upstream = Upstream::new(Arc::new(forebay_sources::local::LocalVolume(Arc::new(

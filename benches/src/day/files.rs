@@ -128,7 +128,7 @@ impl Files {
         {
             let path = files.root.join(&file.path);
             fs::create_dir_all(path.with_file_name(""))?;
-            fs::write(path, files.content(file, 0))?;
+            forebay_fixtures::write_old(path, files.content(file, 0))?;
         }
         [PROJECTS, TOOLS].iter().try_for_each(|export| fs::create_dir(files.root.join(export).join("replaced")))?;
         fs::create_dir(files.root.join(FRAMES))?;

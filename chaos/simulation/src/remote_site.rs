@@ -43,6 +43,8 @@ struct Tool {
     acknowledged: u64,
     /// The source has refused the user, and nobody has changed the mode since.
     is_refused: bool,
+    /// Its last change was made out of band.
+    is_overwritten: bool,
     pinned: Option<Handle>,
 }
 
@@ -245,7 +247,11 @@ impl<'a> Site<'a> {
             (2, _) => self.restart_all().await,
             (3, _) => self.cut(std::array::from_fn(|other| other == machine)),
             (4, _) => sleep(SERVE_STALE.mul_f64(random.f64())).await,
-            (5, _) => self.fleet.files.write_at(&path_of(tool), 0, &self.tools[tool].next_value().to_be_bytes()),
+            (5, _) => {
+                self.fleet.trace.log(format!("file {tool} is overwritten at the filer"));
+                self.fleet.files.write_at(&path_of(tool), 0, &self.tools[tool].next_value().to_be_bytes());
+                self.tools[tool].is_overwritten = true;
+            }
             (change, _) => {
                 // The change meets nodes that are stopped or cut off. Then the link fails, and all may restart at once.
                 self.cut(std::array::from_fn(|other| other == machine && random.bool()));
@@ -268,6 +274,10 @@ impl<'a> Site<'a> {
         let (files, tool, path, limit) = (&self.fleet.files, &mut self.tools[number], &path_of(number), 6 * SETTLING);
         match kind {
             6..=8 => {
+                // Until the node has found the source again, an NFSv3 write would build on stale attributes, and be refused.
+                if std::mem::take(&mut tool.is_overwritten) {
+                    sleep(SETTLING).await;
+                }
                 let value = tool.next_value();
                 let replace = async {
                     let directory = &root.find(&format!("tools/{}", directory_of(number))).await?;

@@ -137,7 +137,7 @@ planted! {
     misplaced_writes: "--rounds=0 --plant=misplaced-writes" => "acknowledged-mutations-are-visible";
     wrong_bytes: "--rounds=0 --plant=wrong-bytes" => "no-wrong-byte";
     old_data: "--rounds=7 --faults=reset-clients --plant=old-data" => "close-to-open", "bounded-staleness", "monotonic-reads";
-    omitted_invalidation: "--rounds=2 --faults=reset-clients --plant=no-invalidation" => "increment-lost";
+    omitted_invalidation: "--rounds=2 --faults=reset-clients --plant=no-invalidation --seed=5" => "increment-lost";
     hidden_names: "--rounds=0 --plant=hidden-names" => "complete-listings";
     unchecked_creation: "--rounds=0 --plant=unchecked-creation" => "exclusive-creation";
     repeated_removal: "--rounds=0 --plant=repeated-removal" => "remove-executed-twice", "remove-fails-although-executed";

@@ -305,7 +305,9 @@ impl Corpus {
 
 fn write_new(directory: &Path, file: u32, from: u64, blocks: u64) -> Result<()> {
     let blocks: Vec<Bytes> = (0..blocks).map(|block| generate(file, 0, from + block * BLOCK as u64)).collect();
-    Ok(fs::File::create_new(directory.join(name(file)))?.write_all_at(&blocks.concat(), from)?)
+    let path = directory.join(name(file));
+    fs::File::create_new(&path)?.write_all_at(&blocks.concat(), from)?;
+    Ok(forebay_fixtures::date_back(&path)?)
 }
 
 fn name(file: u32) -> String {

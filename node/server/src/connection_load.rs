@@ -45,8 +45,8 @@ pub(crate) struct ConnectionLoad {
     /// The client has closed the connection, or it has failed.
     is_closed: AtomicBool,
     lock_calls: AtomicU64,
-    /// When its first REMOVE or RENAME began.
-    first_unlink: OnceLock<std::time::Instant>,
+    /// When its first REMOVE or RENAME began that was no retransmission.
+    first_new_unlink: OnceLock<std::time::Instant>,
     /// See [`crate::state::callers::Callers::record`].
     last_caller: AtomicU64,
     /// The counters of the first client address that has used the connection. A peer relays the calls of many.
@@ -227,8 +227,12 @@ impl<'a> Admission<'a> {
         self.load.settled.lock().entry(export.id()).or_default().clone()
     }
 
-    /// Whether a REMOVE or RENAME has come together with the connection's first, as retransmissions do.
-    pub(crate) fn is_among_first_unlinks(&self, began: std::time::Instant) -> bool {
-        began < *self.load.first_unlink.get_or_init(|| began) + std::time::Duration::from_secs(1)
+    /// Whether a REMOVE or RENAME that `began` then may be a retransmission. Those come before new calls, or together with them.
+    pub(crate) fn may_repeat_unlink(&self, began: std::time::Instant) -> bool {
+        self.load.first_new_unlink.get().is_none_or(|first| began < *first + std::time::Duration::from_secs(1))
+    }
+
+    pub(crate) fn record_new_unlink(&self, began: std::time::Instant) {
+        self.load.first_new_unlink.get_or_init(|| began);
     }
 }

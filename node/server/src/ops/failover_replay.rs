@@ -108,7 +108,7 @@ impl NonIdempotentCall {
         let first = match own {
             _ if !cx.peer.may_retry(cx.server.now()) => None,
             Some(own) => witness.refused.lock().find(self.client, own.content),
-            None => cx.admission.as_ref().is_none_or(|it| it.is_among_first_unlinks(cx.began)).then_some(0),
+            None => cx.admission.as_ref().is_none_or(|it| it.may_repeat_unlink(cx.began)).then_some(0),
         };
         let sent = |object| Evidence::Sent(own.map_or(0, |own| own.id), object);
         if let Some(id) = first
@@ -124,6 +124,8 @@ impl NonIdempotentCall {
                 self.delivered().await;
                 return Ok(false);
             }
+        } else if let Some(admission) = &cx.admission {
+            admission.record_new_unlink(cx.began);
         }
         if let Some(evidence) = evidence {
             self.record(&[sent(object), sent(None)]);
