@@ -156,5 +156,5 @@ planted! {
     overlooked_replicas: "--rounds=1 --faults=overlooked-replicas" => "no-harm";
     undeclared_reboot: "--rounds=1 --faults=undeclared-reboot --fleet=group-without-backups" => "liveness: after a reboot";
     no_stale_reads: "--rounds=1 --remote-site --plant=no-stale-reads" => "availability";
-    forgotten_refusal: "--rounds=1 --remote-site --plant=forgotten-refusal" => "refused-users-stay-refused";
+    forgotten_refusal: "--rounds=1 --remote-site --plant=forgotten-refusal --seed=2" => "refused-users-stay-refused";
 }
