@@ -121,7 +121,7 @@ impl Context {
         self.share_with((miss, key, Some(user.clone())), None, serve)
     }
 
-    /// As [`Context::share`], whoever the users are. It may also join a request that was sent `since` that time.
+    /// As [`Context::share`], but callers with different credentials share the request, also one sent `since` that time.
     pub(crate) async fn share_among_users<
         T: Clone + Send + Sync + 'static,
         F: Future<Output = Result<T, SourceError>>,

@@ -302,7 +302,7 @@ impl AttributeCache {
             state.invalidate(Some(self.next_mutation_seq()));
         }
         if observation == Observation::Current {
-            self.judge_mtime(file, state, reply_stamp);
+            self.check_mtime(file, state, reply_stamp);
             if was_expired {
                 file.marks.reset();
             }
@@ -311,14 +311,14 @@ impl AttributeCache {
     }
 
     /// The first reply after a mutation in flight shows whose mtime it is.
-    fn judge_mtime(&self, file: &CachedFile, state: &mut file::FileState, stamp: RequestStamp) {
+    fn check_mtime(&self, file: &CachedFile, state: &mut file::FileState, stamp: RequestStamp) {
         let (key, modified) = (file.cluster_key(), state.attributes.modified);
         let is_exempt = || {
             !self.context.policy().opens_at_source()
                 || self.own_writes.contains(file.key(), modified)
                 || self.context.ownership.is_changing(key)
         };
-        state.judge_mtime(stamp, is_exempt, || self.next_nonce());
+        state.check_mtime(stamp, is_exempt, || self.next_nonce());
     }
 
     /// Keeps the stored records of earlier versions from being served.
@@ -390,7 +390,7 @@ impl AttributeCache {
         self.admitted.fetch_add(1, Ordering::AcqRel);
         let dentries = (attributes.kind == FileKind::Directory).then(|| DentryCache::new(self.dentry_budget.clone()));
         let file = CachedFile::new(identity, attributes, stamp, dentries, self.next_nonce(), &self.context.policy());
-        self.judge_mtime(&file, &mut file.state(), stamp);
+        self.check_mtime(&file, &mut file.state(), stamp);
         let floor = self.floor.load(Ordering::Acquire);
         if stamp.epoch < floor {
             // A mutation that found no entry to invalidate may have happened since the request, so the new entry starts

@@ -36,8 +36,8 @@ impl FileState {
         self.cold()?.youth.as_deref()
     }
 
-    /// Judges the mtime that a reply has brought. `is_exempt`: it makes no file young, as after a write through the cluster.
-    pub(crate) fn judge_mtime(
+    /// Marks the file as young if the reply's mtime is recent, unless `is_exempt`, as after a write through the cluster.
+    pub(crate) fn check_mtime(
         &mut self,
         stamp: RequestStamp,
         is_exempt: impl FnOnce() -> bool,
@@ -47,8 +47,8 @@ impl FileState {
         // The file owner sees all writes through the cluster.
         let is_granted =
             matches!(stamp.origin, ReplyOrigin::Owner { version_id, is_stable: true, .. } if version_id == id);
-        let is_judged = self.youth().is_some_and(|it| it.modified == modified && !(is_granted && it.until > stamp.at));
-        if let Some(left) = time_left(&self.attributes, stamp.wall).filter(|_| !is_judged && !is_exempt()) {
+        let is_known = self.youth().is_some_and(|it| it.modified == modified && !(is_granted && it.until > stamp.at));
+        if let Some(left) = time_left(&self.attributes, stamp.wall).filter(|_| !is_known && !is_exempt()) {
             let until = if is_granted { stamp.at } else { stamp.received + left };
             self.cold_mut().youth = Some(Box::new(Youth { modified, until, since: stamp.at, salt: salt() }));
         }
